@@ -56,7 +56,7 @@ fn main() {
 /// Ten policies, and one of a bucket, of ten statements each: only the last statement of the last but one allows anything that is asked here.
 fn policies(other: &str, last: &str) -> Vec<Arc<NamedPolicy>> {
     let statement = |policy: usize, number: usize| {
-        let place = if (policy, number) == (9, 9) {
+        let resource = if (policy, number) == (9, 9) {
             last.to_owned()
         } else {
             other.replace('N', &format!("{policy}{number}"))
@@ -64,16 +64,16 @@ fn policies(other: &str, last: &str) -> Vec<Arc<NamedPolicy>> {
         let effect = if number % 5 == 0 { "Deny" } else { "Allow" };
         let principal = if policy == 10 { r#""Principal": "*","# } else { "" };
         format!(
-            r#"{{"Sid": "S{number}", "Effect": "{effect}", {principal} "Action": ["s3:Get*", "s3:PutObject"], {place}}}"#
+            r#"{{"Sid": "S{number}", "Effect": "{effect}", {principal} "Action": ["s3:Get*", "s3:PutObject"], {resource}}}"#
         )
     };
     let policy = |policy: usize| {
         let statements: Vec<String> = (0..10).map(|number| statement(policy, number)).collect();
         let text = format!(r#"{{"Version": "2012-10-17", "Statement": [{}]}}"#, statements.join(","));
-        let read = if policy == 10 { Policy::parse_resource } else { Policy::parse_identity };
+        let parse = if policy == 10 { Policy::parse_resource } else { Policy::parse_identity };
         Arc::new(NamedPolicy {
             name: format!("policy {policy} of the user alice"),
-            policy: read(&text).expect("valid policy"),
+            policy: parse(&text).expect("valid policy"),
         })
     };
     (0..=10).map(policy).collect()

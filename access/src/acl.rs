@@ -283,9 +283,9 @@ mod tests {
         let (anonymous, bob, carol) = (Principal::anonymous(), user("bob"), user("carol"));
         let principals = [(&anonymous, None), (&bob, Some("bob")), (&carol, None)];
         let reads = |grantee: Grantee, ignores_public| {
-            let list = acl_with(&[(grantee, Permission::Read)]);
+            let acl = acl_with(&[(grantee, Permission::Read)]);
             principals.map(|principals| {
-                list.allows(AclTarget::Object, principals, "s3:GetObject", ignores_public).is_some()
+                acl.allows(AclTarget::Object, principals, "s3:GetObject", ignores_public).is_some()
             })
         };
         assert_eq!(reads(Grantee::User("bob".into()), true), [false, true, false]);

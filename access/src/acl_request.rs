@@ -100,8 +100,8 @@ impl RequestedAcl {
                     return Err(AclError::Format);
                 }
             } else if let Some((_, permission)) = GRANT_HEADERS.iter().find(|(known, _)| *known == name) {
-                for parse_grantee in parse_grantees(value)? {
-                    grants.push(Grant { grantee: parse_grantee, permission: *permission });
+                for grantee in parse_grantees(value)? {
+                    grants.push(Grant { grantee, permission: *permission });
                 }
             }
         }
@@ -135,8 +135,7 @@ impl RequestedAcl {
             Self::Grants(grants) => return Ok(Acl { grants: grants.clone(), ..acl }),
             Self::Canned(name) => name.as_str(),
         };
-        let mut grant =
-            |parse_grantee, permission| acl.grants.push(Grant { grantee: parse_grantee, permission });
+        let mut grant = |grantee, permission| acl.grants.push(Grant { grantee, permission });
         match name {
             // There are no machines of Amazon's whose images could be read.
             "private" | "aws-exec-read" => {}
@@ -281,12 +280,12 @@ impl AclControls {
         writer: Option<&str>,
         bucket_owner: &str,
     ) -> Result<Acl, AclError> {
-        let goes_to_bucket_owner = match self.ownership {
+        let is_owned_by_bucket_owner = match self.ownership {
             Ownership::BucketOwnerEnforced => true,
             Ownership::BucketOwnerPreferred => requested.is_canned(BUCKET_OWNER_FULL_CONTROL),
             Ownership::ObjectWriter => false,
         };
-        let owner = writer.filter(|_| !goes_to_bucket_owner).unwrap_or(bucket_owner);
+        let owner = writer.filter(|_| !is_owned_by_bucket_owner).unwrap_or(bucket_owner);
         self.object_acl(requested, owner, bucket_owner)
     }
 
@@ -389,13 +388,10 @@ mod tests {
     #[test]
     fn bucket_owner_enforced_disables_acls() {
         let off = AclControls { ownership: Ownership::BucketOwnerEnforced, ..OPEN };
-        let is_bucket_owner = parse(&[("x-amz-grant-full-control", "id=alice")]).unwrap();
-        for requested in [
-            RequestedAcl::Unspecified,
-            canned("private"),
-            canned("bucket-owner-full-control"),
-            is_bucket_owner,
-        ] {
+        let owner_grant = parse(&[("x-amz-grant-full-control", "id=alice")]).unwrap();
+        for requested in
+            [RequestedAcl::Unspecified, canned("private"), canned("bucket-owner-full-control"), owner_grant]
+        {
             assert_eq!(
                 off.new_object_acl(&requested, Some("bob"), "alice"),
                 Ok(Acl::private("alice")),
@@ -416,10 +412,14 @@ mod tests {
     #[test]
     fn default_acls_are_recognized() {
         assert!(RequestedAcl::Unspecified.is_default(false) && canned("private").is_default(false));
-        let of_owner = canned("bucket-owner-full-control");
-        assert_eq!([true, false].map(|is_bucket_owner| of_owner.is_default(is_bucket_owner)), [true, false]);
+        let owner_full_control = canned("bucket-owner-full-control");
+        assert_eq!(
+            [true, false].map(|is_bucket_owner| owner_full_control.is_default(is_bucket_owner)),
+            [true, false]
+        );
         assert!(!canned("public-read").is_default(true));
-        for requested in [RequestedAcl::Unspecified, canned("private"), of_owner, canned("bucket-owner-read")]
+        for requested in
+            [RequestedAcl::Unspecified, canned("private"), owner_full_control, canned("bucket-owner-read")]
         {
             assert_eq!(OPEN.new_object_acl(&requested, Some("alice"), "alice"), Ok(Acl::private("alice")));
         }

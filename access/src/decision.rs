@@ -64,16 +64,16 @@ pub fn decide(policies: &ApplicablePolicies<'_>, request: &Request<'_>) -> Decis
     if is_root && policies.session.is_empty() {
         return Decision::allowed("root has full access");
     }
-    let decision = with_query(request, |query| evaluate(policies, is_root, query));
+    let decision = with_prepared_request(request, |query| evaluate(policies, is_root, query));
     let issuer = request.principal.issuer.as_deref().filter(|issuer| issuer.kind != PrincipalKind::Root);
     let Some(issuer) = issuer.filter(|_| decision.is_allowed) else { return decision };
     // The issuer chooses the session's name, which changes `aws:username`, `aws:userid` and `aws:PrincipalArn`.
     let is_named = request.context.get(UNAUTHORIZED_NAME).is_none()
-        && with_query(request, |query| {
+        && with_prepared_request(request, |query| {
             matches!(policies.resource_allow(query), Some((PrincipalMatch::Direct, _)))
         });
     let policies = ApplicablePolicies { session: &[], ..*policies };
-    let issuer_decision = with_query(&Request { principal: issuer, ..*request }, |query| {
+    let issuer_decision = with_prepared_request(&Request { principal: issuer, ..*request }, |query| {
         if is_named { policies.explicit_deny(query) } else { Some(evaluate(&policies, false, query)) }
     });
     match issuer_decision.filter(|issuer_decision| !issuer_decision.is_allowed) {
@@ -104,11 +104,13 @@ pub fn matching_statements<'a>(
             matching.map(|(statement, allows)| MatchedStatement { policy: &named.name, statement, allows });
         matched.collect::<Vec<_>>()
     };
-    with_query(request, |query| policies.into_iter().flat_map(|named| matches_in(named, query)).collect())
+    with_prepared_request(request, |query| {
+        policies.into_iter().flat_map(|named| matches_in(named, query)).collect()
+    })
 }
 
 /// A request as policies are held against it.
-fn with_query<T>(request: &Request<'_>, evaluate_fn: impl FnOnce(&PreparedRequest<'_>) -> T) -> T {
+fn with_prepared_request<T>(request: &Request<'_>, evaluate_fn: impl FnOnce(&PreparedRequest<'_>) -> T) -> T {
     let mut buffer = [0; 64];
     let action = to_lowercase(request.action, &mut buffer);
     // What has no name is all of it.
@@ -161,8 +163,8 @@ fn find_allowing<'a>(
     policy: &'a NamedPolicy,
     query: &PreparedRequest<'_>,
 ) -> Option<(PrincipalMatch, StatementRef<'a>)> {
-    let (naming, statement) = policy.policy.find_allow(query)?;
-    Some((naming, StatementRef(statement, &policy.name)))
+    let (principal_match, statement) = policy.policy.find_allow(query)?;
+    Some((principal_match, StatementRef(statement, &policy.name)))
 }
 
 impl ApplicablePolicies<'_> {
@@ -216,8 +218,8 @@ impl ApplicablePolicies<'_> {
     /// What the resource's policy allows, if it counts for who asks.
     fn resource_allow(&self, query: &PreparedRequest<'_>) -> Option<(PrincipalMatch, StatementRef<'_>)> {
         let policy = self.resource?;
-        let is_closed = self.restricts_public && !query.request.principal.is_in_account();
-        if is_closed && policy.policy.is_public() { None } else { find_allowing(policy, query) }
+        let is_restricted = self.restricts_public && !query.request.principal.is_in_account();
+        if is_restricted && policy.policy.is_public() { None } else { find_allowing(policy, query) }
     }
 
     /// Whether a policy that names who asks names this very session, and not the user that it is of.

@@ -68,7 +68,7 @@ impl Policy {
     pub fn parse_bucket(text: &str, name: &str) -> Result<Self, PolicyError> {
         let policy = Self::parse(text, PolicyKind::Resource)?;
         for statement in &policy.statements {
-            bucket::check(statement, name).map_err(|fault| fault.at(&statement.label))?;
+            bucket::check(statement, name).map_err(|error| error.at(&statement.label))?;
         }
         Ok(policy)
     }
@@ -114,9 +114,9 @@ impl Policy {
             return Err(ParseError::new("Statement is empty!"));
         }
         let mut all: Vec<Statement> = Vec::with_capacity(statements.len());
-        for (place, json) in (1..).zip(statements) {
-            let at = |fault: ParseError| fault.at(format_args!("Statement[{place}]"));
-            let statement = Statement::parse(json, place, kind, has_variables).map_err(at)?;
+        for (position, json) in (1..).zip(statements) {
+            let at = |error: ParseError| error.at(format_args!("Statement[{position}]"));
+            let statement = Statement::parse(json, position, kind, has_variables).map_err(at)?;
             if statement.sid.is_some() && all.iter().any(|other| other.sid == statement.sid) {
                 return Err(at(ParseError::new("Statement IDs (SID) in a single policy must be unique.")));
             }
@@ -176,8 +176,8 @@ impl Policy {
 
     /// The statement that denies a request.
     pub(crate) fn find_deny<'a>(&'a self, query: &PreparedRequest<'_>) -> Option<&'a str> {
-        let mut deny_count = self.statements[..self.deny_count].iter();
-        let denial = deny_count
+        let mut denies = self.statements[..self.deny_count].iter();
+        let denial = denies
             .find(|statement| statement.covers(query) && statement.principal_match(&query.request).is_some());
         denial.map(|statement| &*statement.label)
     }
@@ -189,10 +189,12 @@ impl Policy {
             if !statement.covers(query) {
                 continue;
             }
-            let naming = statement.principal_match(&query.request);
-            if let Some(naming) = naming.filter(|naming| best.is_none_or(|(best, _)| *naming > best)) {
-                best = Some((naming, &statement.label));
-                if naming == PrincipalMatch::Direct {
+            let principal_match = statement.principal_match(&query.request);
+            if let Some(principal_match) =
+                principal_match.filter(|principal_match| best.is_none_or(|(best, _)| *principal_match > best))
+            {
+                best = Some((principal_match, &statement.label));
+                if principal_match == PrincipalMatch::Direct {
                     break;
                 }
             }

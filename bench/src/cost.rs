@@ -21,7 +21,7 @@ impl Cost {
     ) -> Result<(T, Self)> {
         let before = (processes.cpu()?, cpu_seconds(std::process::id())?);
         let started = Instant::now();
-        let done = work.await?;
+        let result = work.await?;
         let seconds = started.elapsed().as_secs_f64();
         let client_seconds = cpu_seconds(std::process::id())? - before.1;
         let used = |(role, after): (String, f64)| {
@@ -29,7 +29,7 @@ impl Cost {
             (role, after - before)
         };
         let servers = processes.cpu()?.into_iter().map(used).collect();
-        Ok((done, Self { seconds, servers, client_seconds }))
+        Ok((result, Self { seconds, servers, client_seconds }))
     }
 
     /// Of all servers.

@@ -68,9 +68,9 @@ pub struct RepairArguments {
 /// What a repair took.
 struct Measurement {
     /// From the loss to full width.
-    healed: Duration,
+    time_to_full_width: Duration,
     /// From the map by which shards were missing to the one by which all are there.
-    repairing: Duration,
+    repair_time: Duration,
     repair: RepairProgress,
     cpu_seconds: f64,
 }
@@ -156,8 +156,8 @@ async fn measure(arguments: &RepairArguments, cluster: &LocalCluster) -> Result<
         status.repair.get(&VICTIM.0).copied().context("the node has not reported any repair progress")?;
     // Others compute for it.
     repair.bytes_read += read_by_others(cluster).await?.saturating_sub(read_before);
-    check(arguments, cluster).await?;
-    Ok(Measurement { healed, repairing, repair, cpu_seconds })
+    verify_shards(arguments, cluster).await?;
+    Ok(Measurement { time_to_full_width: healed, repair_time: repairing, repair, cpu_seconds })
 }
 
 async fn store(arguments: &RepairArguments, cluster: &LocalCluster) -> Result<()> {
@@ -222,7 +222,7 @@ fn cpu(cluster: &LocalCluster) -> Result<Vec<(u32, f64)>> {
 }
 
 /// Has the nodes read every shard: a repair that left one out was not measured.
-async fn check(arguments: &RepairArguments, cluster: &LocalCluster) -> Result<()> {
+async fn verify_shards(arguments: &RepairArguments, cluster: &LocalCluster) -> Result<()> {
     let gateway = internal_gateway(&cluster.layout.cluster_section(), arguments.fabric.fabric).await?;
     let rows = all_stripes(cluster.metadata()).await?;
     let found = widths(&gateway, &rows).await?;
@@ -234,7 +234,7 @@ async fn check(arguments: &RepairArguments, cluster: &LocalCluster) -> Result<()
 }
 
 fn report(arguments: &RepairArguments, measured: &Measurement) -> Result<()> {
-    let Measurement { healed, repairing, repair, cpu_seconds } = measured;
+    let Measurement { time_to_full_width: healed, repair_time: repairing, repair, cpu_seconds } = measured;
     let rebuilt = repair.bytes_rebuilt.max(1) as f64;
     let rate = rebuilt / 1e6 / repairing.as_secs_f64().max(0.001);
     let read = repair.bytes_read as f64 / rebuilt;

@@ -71,8 +71,8 @@ pub async fn run(arguments: S3Arguments) -> Result<()> {
             let objects = ObjectSet::new(format!("bench/{size}x{concurrency}"), *size);
             for operation in [Operation::Put, Operation::Get] {
                 let before = counters(&arguments).await?;
-                let ways = vec![client.clone(); concurrency];
-                let (measured, _) = run_load(operation, &objects, ways, duration, &processes).await?;
+                let clients = vec![client.clone(); concurrency];
+                let (measured, _) = run_load(operation, &objects, clients, duration, &processes).await?;
                 let after = counters(&arguments).await?;
                 let stages = counters::stages(&before, &after);
                 let hits = |counters: &Counters| counters.get("cache_hits").copied().unwrap_or(0);

@@ -30,7 +30,7 @@ pub(super) struct Transport {
 #[derive(Clone)]
 enum TransportClient {
     Http(Box<S3>),
-    NativeWorker(Client, String),
+    Native(Client, String),
 }
 
 impl Transport {
@@ -57,14 +57,14 @@ impl Transport {
         if encryption == WireEncryption::Always {
             name.push_str(", encrypted");
         }
-        Ok(Self { name, client: TransportClient::NativeWorker(client, gateway.bucket_name().to_owned()) })
+        Ok(Self { name, client: TransportClient::Native(client, gateway.bucket_name().to_owned()) })
     }
 
     pub(super) fn workers(&self, count: usize) -> Vec<Worker> {
         let worker = || match self.client.clone() {
             TransportClient::Http(bucket) => Worker::Http(HttpWorker { bucket, memory: BytesMut::new() }),
-            TransportClient::NativeWorker(client, bucket) => {
-                Worker::NativeWorker(NativeWorker { client, bucket, buffer: None })
+            TransportClient::Native(client, bucket) => {
+                Worker::Native(NativeWorker { client, bucket, buffer: None })
             }
         };
         (0..count).map(|_| worker()).collect()
@@ -74,7 +74,7 @@ impl Transport {
 /// One worker, with the memory that it stores from and reads to.
 pub(super) enum Worker {
     Http(HttpWorker),
-    NativeWorker(NativeWorker),
+    Native(NativeWorker),
 }
 
 /// An upload in parts, as far as it has come.
@@ -95,8 +95,8 @@ impl Worker {
     /// Reads an object of so many bytes, or so many bytes of a larger one from a position on.
     pub(super) async fn read(&mut self, key: &str, from: Option<u64>, bytes: u64) -> Result<&[u8]> {
         let read = match self {
-            Self::Http(plain) => plain.get(key, from, bytes).await?,
-            Self::NativeWorker(native) => native.get(key, from, bytes).await?,
+            Self::Http(http) => http.get(key, from, bytes).await?,
+            Self::Native(native) => native.get(key, from, bytes).await?,
         };
         if read.len() as u64 != bytes {
             bail!("{key}: received {} bytes; expected {bytes}", read.len());
@@ -106,8 +106,8 @@ impl Worker {
 
     pub(super) async fn begin_upload(&mut self, key: &str) -> Result<Upload> {
         let id = match self {
-            Self::Http(plain) => plain.bucket.create_upload(key).await?,
-            Self::NativeWorker(native) => {
+            Self::Http(http) => http.bucket.create_upload(key).await?,
+            Self::Native(native) => {
                 native.client.create_upload(&native.bucket, key, &Headers::default(), None).await?
             }
         };
@@ -118,8 +118,8 @@ impl Worker {
     pub(super) async fn put_part(&mut self, upload: &mut Upload) -> Result<()> {
         let part = Some((upload.id.as_str(), upload.next_part()));
         let etag = match self {
-            Self::Http(plain) => plain.put(&upload.key, part).await?,
-            Self::NativeWorker(native) => native.put(&upload.key, part).await?,
+            Self::Http(http) => http.put(&upload.key, part).await?,
+            Self::Native(native) => native.put(&upload.key, part).await?,
         };
         upload.etags.push(etag);
         Ok(())
@@ -128,8 +128,8 @@ impl Worker {
     pub(super) async fn complete_upload(&mut self, upload: &Upload) -> Result<()> {
         let Upload { key, id, etags } = upload;
         match self {
-            Self::Http(plain) => plain.bucket.complete_upload(key, id, etags).await?,
-            Self::NativeWorker(native) => {
+            Self::Http(http) => http.bucket.complete_upload(key, id, etags).await?,
+            Self::Native(native) => {
                 let part = |(number, etag): (u32, &String)| {
                     Some(NamedPart { number, etag: parse_etag(etag)?, checksum: None })
                 };
@@ -146,16 +146,16 @@ impl Worker {
 impl LoadClient for Worker {
     async fn prepare(&mut self, content: Pattern) -> Result<()> {
         match self {
-            Self::Http(plain) => content.copy_to(plain.memory(content.len())?),
-            Self::NativeWorker(native) => content.copy_to(native.buffer(content.len()).await?),
+            Self::Http(http) => content.copy_to(http.memory(content.len())?),
+            Self::Native(native) => content.copy_to(native.buffer(content.len()).await?),
         }
         Ok(())
     }
 
     async fn put(&mut self, key: &str, _content: Pattern) -> Result<()> {
         match self {
-            Self::Http(plain) => plain.put(key, None).await?,
-            Self::NativeWorker(native) => native.put(key, None).await?,
+            Self::Http(http) => http.put(key, None).await?,
+            Self::Native(native) => native.put(key, None).await?,
         };
         Ok(())
     }

@@ -73,13 +73,13 @@ pub async fn run(arguments: BoundsArguments) -> Result<usize> {
     let mut cluster = Cluster::start(dir.path(), &options).await?;
     let measured = measure(&cluster, arguments.objects).await;
     cluster.stop().await?;
-    let lines = measured?;
+    let measurements = measured?;
     println!("\n{:<58}{:>12}{:>12}", "", "measured", "limit");
-    for Measurement { label, measured, limit, unit } in &lines {
+    for Measurement { label, measured, limit, unit } in &measurements {
         let verdict = if measured <= limit { "" } else { "   MISSED" };
         println!("{label:<58}{measured:>10.1} {unit}{limit:>10.1} {unit}{verdict}");
     }
-    Ok(lines.iter().filter(|line| line.measured > line.limit).count())
+    Ok(measurements.iter().filter(|line| line.measured > line.limit).count())
 }
 
 async fn measure(cluster: &Cluster, objects: u64) -> Result<Vec<Measurement>> {
@@ -163,18 +163,18 @@ async fn read_p99_ms(clients: &[S3], objects: u64) -> Result<f64> {
     let latencies: Result<Vec<Vec<Duration>>> = readers.join_all().await.into_iter().collect();
     let mut latencies = latencies?.concat();
     latencies.sort_unstable();
-    let slow = latencies.get(latencies.len() * 99 / 100).context("no reads completed")?;
-    Ok(slow.as_secs_f64() * 1000.0)
+    let p99 = latencies.get(latencies.len() * 99 / 100).context("no reads completed")?;
+    Ok(p99.as_secs_f64() * 1000.0)
 }
 
 async fn read_p99_with_dead_node(cluster: &Cluster, clients: &[S3], objects: u64) -> Result<f64> {
     cluster.hold("node-03")?;
     kill(cluster, |name| name == "node-03")?;
     sleep(DETECTION_TIME).await;
-    let slow = read_p99_ms(clients, objects).await;
+    let p99 = read_p99_ms(clients, objects).await;
     cluster.release("node-03")?;
     faults::wait_for_processes(cluster, cluster.names.len(), WAIT_TIMEOUT).await?;
-    slow
+    p99
 }
 
 /// The longest time without a write that went well, s, after the leader of most groups was killed.

@@ -135,16 +135,16 @@ impl Cluster {
             let log_text = std::fs::read_to_string(&log).unwrap_or_default();
             bail!("the cluster did not start: {}", log_text.trim());
         };
-        let of = |kind: &str| {
-            endpoints.iter().filter(|place| place.starts_with(kind)).cloned().collect::<Vec<_>>()
+        let with_scheme = |kind: &str| {
+            endpoints.iter().filter(|endpoint| endpoint.starts_with(kind)).cloned().collect::<Vec<_>>()
         };
-        let (http, tcp, shm) = (of("http:"), of("tcp:"), of("shm:"));
+        let (http, tcp, shm) = (with_scheme("http:"), with_scheme("tcp:"), with_scheme("shm:"));
         let endpoints = |endpoints: Vec<String>| match &network {
             Some(network) => (1..)
                 .zip(endpoints)
-                .filter_map(|(number, place)| {
+                .filter_map(|(number, endpoint)| {
                     let address = network.address(&format!("gateway-{number}"))?;
-                    Some(place.replace("0.0.0.0", &address.to_string()))
+                    Some(endpoint.replace("0.0.0.0", &address.to_string()))
                 })
                 .collect(),
             None => endpoints,
@@ -219,7 +219,7 @@ impl Cluster {
 fn write_launcher(dir: &Path, next: &Path, options: &ClusterOptions) -> Result<PathBuf> {
     let path = dir.join("launcher");
     let next = next.display();
-    let place = if options.isolated { "nsenter --net=/run/netns/$name -- " } else { "" };
+    let enter_netns = if options.isolated { "nsenter --net=/run/netns/$name -- " } else { "" };
     let first = options.nodes + 1 - SMALL_DISKS.min(options.nodes);
     let small: Vec<String> = (first..=options.nodes).map(|number| format!("node-{number:02}")).collect();
     let disk = if options.isolated {
@@ -232,7 +232,7 @@ fn write_launcher(dir: &Path, next: &Path, options: &ClusterOptions) -> Result<P
         String::new()
     };
     let script = format!(
-        "#!/bin/sh\nname=$1\nshift\nwhile [ -f '{next}'/$name.hold ]; do sleep 0.2; done\nif [ -f '{next}'/$name ]; then\n    . '{next}'/$name\n    rm '{next}'/$name\nfi\n{disk}exec {place}\"$@\"\n"
+        "#!/bin/sh\nname=$1\nshift\nwhile [ -f '{next}'/$name.hold ]; do sleep 0.2; done\nif [ -f '{next}'/$name ]; then\n    . '{next}'/$name\n    rm '{next}'/$name\nfi\n{disk}exec {enter_netns}\"$@\"\n"
     );
     std::fs::write(&path, script)?;
     std::fs::set_permissions(&path, PermissionsExt::from_mode(0o755))?;

@@ -39,7 +39,7 @@ enum Command {
 fn main() -> ExitCode {
     let command = Arguments::parse().command;
     // Before there are threads, which would stay where they are.
-    let no_network = match &command {
+    let namespace_error = match &command {
         Command::Run(run) if run.kinds().is_ok_and(|kinds| kinds.iter().any(|kind| kind.needs_root())) => {
             net::enter_namespaces().err()
         }
@@ -47,7 +47,7 @@ fn main() -> ExitCode {
     };
     let result = tokio::runtime::Runtime::new()
         .map_err(anyhow::Error::from)
-        .and_then(|runtime| runtime.block_on(execute(command, no_network)));
+        .and_then(|runtime| runtime.block_on(execute(command, namespace_error)));
     match result {
         Ok(0) => ExitCode::SUCCESS,
         Ok(_) => ExitCode::FAILURE,
@@ -67,12 +67,12 @@ async fn execute(command: Command, no_network: Option<anyhow::Error>) -> Result<
         Command::Check { history } => {
             let mut history = history::load(&history)?;
             history.extend(expiry::possible_expirations(&history, true));
-            let found = checks::check(&history);
-            for violation in &found {
+            let violations = checks::check(&history);
+            for violation in &violations {
                 println!("{} at {:.3} s: {}", violation.invariant, violation.at as f64 / 1e6, violation.text);
             }
-            println!("{} violations", found.len());
-            Ok(found.len())
+            println!("{} violations", violations.len());
+            Ok(violations.len())
         }
     }
 }

@@ -123,9 +123,9 @@ fn run(program: &str, arguments: &[&str], input: &str) -> Result<()> {
         .spawn()
         .with_context(|| format!("failed to run {program}"))?;
     child.stdin.take().context("stdin is not piped")?.write_all(input.as_bytes())?;
-    let done = child.wait_with_output()?;
-    if !done.status.success() {
-        bail!("{program}: {}", String::from_utf8_lossy(&done.stderr).trim());
+    let output = child.wait_with_output()?;
+    if !output.status.success() {
+        bail!("{program}: {}", String::from_utf8_lossy(&output.stderr).trim());
     }
     Ok(())
 }

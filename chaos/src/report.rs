@@ -82,9 +82,9 @@ impl RunReport {
     /// Faults by kind: done, and not done because the victim was not there.
     pub fn faults_by_kind(&self) -> BTreeMap<&'static str, (usize, usize)> {
         let mut kinds: BTreeMap<&'static str, (usize, usize)> = BTreeMap::new();
-        for done in &self.faults {
-            let (happened, skipped) = kinds.entry(done.kind.name()).or_default();
-            *(if done.happened { happened } else { skipped }) += 1;
+        for fault in &self.faults {
+            let (happened, skipped) = kinds.entry(fault.kind.name()).or_default();
+            *(if fault.happened { happened } else { skipped }) += 1;
         }
         kinds
     }

@@ -57,32 +57,32 @@ fn memory(pid: i32, field: &str) -> Option<u64> {
 
 /// Who uses too much.
 pub fn check_usage(before: &BTreeMap<String, Usage>, after: &BTreeMap<String, Usage>) -> Vec<Violation> {
-    let mut found = Vec::new();
+    let mut violations = Vec::new();
     for (name, now) in after {
         if now.memory_kib > MEMORY_KIB_MAX {
-            found.push(Violation::new("I9", format!("{name} uses {} MiB", now.memory_kib >> 10)));
+            violations.push(Violation::new("I9", format!("{name} uses {} MiB", now.memory_kib >> 10)));
         }
         let Some(then) = before.get(name).filter(|then| then.pid == now.pid) else { continue };
         if now.descriptors > then.descriptors + DESCRIPTOR_GROWTH_MAX {
             let text =
                 format!("{name} has {} file descriptors, up from {}", now.descriptors, then.descriptors);
-            found.push(Violation::new("I9", text));
+            violations.push(Violation::new("I9", text));
         }
     }
-    found
+    violations
 }
 
 /// Ends that no fault explains, and panics, until the last process was gone. The times of the faults are counted from `zero`, µs since 1970.
 pub fn check_exits(cluster: &Cluster, faults: &[InjectedFault], start_us: u64) -> Vec<Violation> {
-    let mut found: Vec<Violation> = unexplained_exits(&cluster.exit_log_lines(), faults, start_us)
+    let mut violations: Vec<Violation> = unexplained_exits(&cluster.exit_log_lines(), faults, start_us)
         .into_iter()
         .map(|text| Violation::new("I9", text))
         .collect();
     for (name, log) in cluster.logs() {
         let panics = log.lines().filter(|line| line.contains("panicked at"));
-        found.extend(panics.map(|line| Violation::new("I9", format!("{name}: {line}"))));
+        violations.extend(panics.map(|line| Violation::new("I9", format!("{name}: {line}"))));
     }
-    found
+    violations
 }
 
 /// Ends of processes that no fault explains.
@@ -98,21 +98,23 @@ fn unexplained_exits(lines: &[String], faults: &[InjectedFault], start_us: u64) 
         Kind::KillAll,
     ])
     .count();
-    let is_of = |line: &str, fault: &InjectedFault| line.contains(&format!("process=\"{}\"", fault.victim));
+    let is_about =
+        |line: &str, fault: &InjectedFault| line.contains(&format!("process=\"{}\"", fault.victim));
     let is_explained = |line: &String| {
-        let at_point =
-            line.contains("TENFOUR_STOP_AT") && fault(&[Kind::StopGateway]).any(|fault| is_of(line, fault));
+        let at_crash_point = line.contains("TENFOUR_STOP_AT")
+            && fault(&[Kind::StopGateway]).any(|fault| is_about(line, fault));
         // Without its folder a server ends, and takes a new one's place when it starts again.
         let is_soon_after = |fault: &InjectedFault| {
             let after = logged_at(line).and_then(|at| at.checked_sub(start_us + fault.at));
             after.is_some_and(|after| after < WIPE_EXIT_TIMEOUT_US)
         };
         let mut wiped = fault(&[Kind::WipeNode, Kind::WipeMeta]);
-        at_point || wiped.any(|fault| is_of(line, fault) && is_soon_after(fault))
+        at_crash_point || wiped.any(|fault| is_about(line, fault) && is_soon_after(fault))
     };
-    let (by_kill, by_itself): (Vec<&String>, Vec<&String>) =
+    let (by_kill, spontaneous): (Vec<&String>, Vec<&String>) =
         lines.iter().partition(|line| line.contains("SIGKILL"));
-    let mut found: Vec<String> = by_itself.into_iter().filter(|line| !is_explained(line)).cloned().collect();
+    let mut found: Vec<String> =
+        spontaneous.into_iter().filter(|line| !is_explained(line)).cloned().collect();
     if by_kill.len() > killed {
         found
             .push(format!("{} processes were killed, but only {killed} by an injected fault", by_kill.len()));

@@ -198,7 +198,8 @@ async fn run_cluster(arguments: &RunArguments, seed: u64, kinds: &[Kind], dir: &
         backup_interval: BACKUP_INTERVAL,
     };
     let mut cluster = Cluster::start(dir, &options).await?;
-    let (journal, zero) = (Journal::default(), SystemTime::now().duration_since(SystemTime::UNIX_EPOCH)?);
+    let (journal, start_time) =
+        (Journal::default(), SystemTime::now().duration_since(SystemTime::UNIX_EPOCH)?);
     let result = LocalSet::new().run_until(run_workload(&cluster, arguments, seed, kinds, &journal)).await;
     // Whatever came of it, what the clients saw can be judged.
     save(&dir.join("history.jsonl"), &journal.records())?;
@@ -207,8 +208,8 @@ async fn run_cluster(arguments: &RunArguments, seed: u64, kinds: &[Kind], dir: &
     if let Err(error) = stopped {
         run.violations.push(Violation::new("I9", format!("{error:#}")));
     }
-    let zero = u64::try_from(zero.as_micros()).unwrap_or(0);
-    run.violations.extend(resources::check_exits(&cluster, &run.faults, zero));
+    let start_time = u64::try_from(start_time.as_micros()).unwrap_or(0);
+    run.violations.extend(resources::check_exits(&cluster, &run.faults, start_time));
     if let Some(table) = table {
         let (data, no_orphans) = (dir.join("cluster"), arguments.no_orphans);
         let disk_check = tokio::task::spawn_blocking(move || disks::check(&data, &table, no_orphans));
@@ -253,7 +254,7 @@ async fn run_workload(
     VersionedBucket::create(http).await?;
     let versions = VersionRegistry::default();
     let endpoints = endpoints(cluster, &versions).await?;
-    let (all, before) = (cluster.pids().len(), resources::usage(cluster));
+    let (process_count, before) = (cluster.pids().len(), resources::usage(cluster));
     let end = Instant::now() + load;
     let mut workers = JoinSet::new();
     let per_endpoint =
@@ -287,7 +288,7 @@ async fn run_workload(
     let injected = async {
         sleep(FAULT_FREE_TIME.min(load / 4)).await;
         let faults = inject(cluster, &metadata, planned, journal, seed).await;
-        (faults, Instant::now(), wait_for_processes(cluster, all, RECOVERY_TIMEOUT).await)
+        (faults, Instant::now(), wait_for_processes(cluster, process_count, RECOVERY_TIMEOUT).await)
     };
     let ((faults, faults_ended, restarted), samples) =
         tokio::join!(injected, health::watch(cluster, &metadata, journal, end));
@@ -309,10 +310,10 @@ async fn run_workload(
         .ok()
         .filter(|_| violations.iter().all(|found| found.invariant != "I7"))
         .map(|restarted| restarted.max(recovery_time(journal, faults_ended)));
-    let started = faults_ended.elapsed();
-    let timeout = REPAIR_TIMEOUT.saturating_sub(started).max(MIN_CHECK_TIME);
+    let since_faults = faults_ended.elapsed();
+    let timeout = REPAIR_TIMEOUT.saturating_sub(since_faults).max(MIN_CHECK_TIME);
     let restored = convergence::wait_until_intact(cluster, timeout).await;
-    let whole = restored.as_ref().ok().map(|took| started + *took);
+    let repair_time = restored.as_ref().ok().map(|took| since_faults + *took);
     let mut drilled = Vec::new();
     if restored.is_ok() {
         match health::drill(cluster, &metadata, seed).await {
@@ -326,10 +327,10 @@ async fn run_workload(
     // would collect it, and the disks would have less than the table tells.
     let mut table = None;
     match convergence::wait(cluster, timeout, true).await {
-        Ok(mut rest) => {
-            rest.repaired = restored.and(rest.repaired);
-            violations.extend(rest.violations());
-            table = rest.table.ok();
+        Ok(mut converged) => {
+            converged.repaired = restored.and(converged.repaired);
+            violations.extend(converged.violations());
+            table = converged.table.ok();
         }
         Err(error) => violations.push(convergence_violation(&error)),
     }
@@ -340,8 +341,8 @@ async fn run_workload(
     let usage = resources::usage(cluster);
     violations.extend(resources::check_usage(&before, &usage));
     let history = journal.records();
-    let judged = tokio::task::spawn_blocking(move || (checks::check(&history), history));
-    let (found, history) = judged.await?;
+    let checked = tokio::task::spawn_blocking(move || (checks::check(&history), history));
+    let (found, history) = checked.await?;
     violations.extend(found);
     violations.extend(availability::check(&history, &faults));
     violations.extend(health::check(&samples, &history, &faults));
@@ -351,7 +352,7 @@ async fn run_workload(
         history,
         faults,
         recovery_time: healed,
-        repair_time: whole,
+        repair_time,
         verified,
         samples,
         drilled,
@@ -369,8 +370,8 @@ async fn run_workload(
 pub async fn endpoints(cluster: &Cluster, versions: &VersionRegistry) -> Result<Vec<Endpoint>> {
     let mut endpoints = Vec::new();
     for (number, (http, rdma)) in (1..).zip(cluster.http.iter().zip(&cluster.rdma)) {
-        let carrier = rdma.split(':').next().unwrap_or_default();
-        for (name, address) in [("http", http), (carrier, rdma)] {
+        let transport = rdma.split(':').next().unwrap_or_default();
+        for (name, address) in [("http", http), (transport, rdma)] {
             let endpoint = Endpoint::open(format!("gateway-{number} {name}"), address, versions.clone());
             endpoints.push(endpoint.await?.with_versions(address));
         }

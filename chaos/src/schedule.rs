@@ -217,10 +217,10 @@ fn plan_tolerable(
             let duration = Duration::from_millis(random.random_range(500..PAUSE_MS_MAX));
             let duration = if kind.has_duration() { duration } else { Duration::ZERO };
             let fault = PlannedFault { at, kind, victim, duration };
-            let is_at_rest = outage_times
+            let is_near_outage = outage_times
                 .iter()
                 .any(|moment| at + OUTAGE_QUIET_TIME.0 > *moment && at < *moment + OUTAGE_QUIET_TIME.1);
-            if !is_at_rest && is_tolerable(&planned, &fault) {
+            if !is_near_outage && is_tolerable(&planned, &fault) {
                 planned.push(fault);
             }
         }
@@ -242,10 +242,10 @@ fn recovered_at(fault: &PlannedFault) -> Duration {
 fn is_tolerable(before: &[PlannedFault], fault: &PlannedFault) -> bool {
     let role = |name: &str| name.split('-').next().map(str::to_owned);
     let of_role = before.iter().filter(|other| role(&other.victim) == role(&fault.victim));
-    let now: Vec<&PlannedFault> = of_role.filter(|other| recovered_at(other) > fault.at).collect();
+    let active: Vec<&PlannedFault> = of_role.filter(|other| recovered_at(other) > fault.at).collect();
     let distinct = |filter: &dyn Fn(&PlannedFault) -> bool| {
         let mut names: Vec<&str> =
-            now.iter().filter(|other| filter(other)).map(|other| other.victim.as_str()).collect();
+            active.iter().filter(|other| filter(other)).map(|other| other.victim.as_str()).collect();
         names.push(&fault.victim);
         names.sort_unstable();
         names.dedup();
@@ -255,7 +255,7 @@ fn is_tolerable(before: &[PlannedFault], fault: &PlannedFault) -> bool {
     let is_flip = |other: &PlannedFault| other.kind == Kind::FlipBits;
     let is_damage = |other: &PlannedFault| other.kind.damages();
     // Bits are flipped in the file of a node that runs, and a process is not hurt twice at once.
-    let is_down = now.iter().any(|other| !is_flip(other) && other.victim == fault.victim);
+    let is_down = active.iter().any(|other| !is_flip(other) && other.victim == fault.victim);
     !is_down
         && distinct(&|_| true) <= limit
         && (!is_damage(fault) || distinct(&is_damage) <= NODES_DAMAGED_MAX)
@@ -299,11 +299,11 @@ mod tests {
     fn outages_do_not_overlap_other_faults() {
         for seed in 0..50 {
             let planned = plan(seed, Duration::from_secs(600), Kind::value_variants(), PROCESSES);
-            for worst in planned.iter().filter(|fault| fault.kind.causes_outage()) {
+            for outage in planned.iter().filter(|fault| fault.kind.causes_outage()) {
                 let is_near = |other: &&PlannedFault| {
-                    other.at + OUTAGE_QUIET_TIME.0 > worst.at && other.at < worst.at + OUTAGE_QUIET_TIME.1
+                    other.at + OUTAGE_QUIET_TIME.0 > outage.at && other.at < outage.at + OUTAGE_QUIET_TIME.1
                 };
-                assert!(planned.iter().filter(is_near).all(|other| other.kind == worst.kind), "seed {seed}");
+                assert!(planned.iter().filter(is_near).all(|other| other.kind == outage.kind), "seed {seed}");
             }
         }
         assert!(plan(1, Duration::from_secs(28), &[Kind::KillAll], PROCESSES).len() == 19);

@@ -174,7 +174,7 @@ mod tests {
     fn error_causes_are_not_repeated() {
         let plain = anyhow!("no space").context("the disk").context("the node cannot start");
         assert_eq!(error_text(&plain), "the node cannot start: the disk: no space");
-        let telling = anyhow!("no space").context("the disk: no space").context("the node cannot start");
-        assert_eq!(error_text(&telling), "the node cannot start: the disk: no space");
+        let repeated = anyhow!("no space").context("the disk: no space").context("the node cannot start");
+        assert_eq!(error_text(&repeated), "the node cannot start: the disk: no space");
     }
 }

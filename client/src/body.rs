@@ -64,13 +64,13 @@ impl Pattern {
     pub fn copy_to(&self, mut into: &mut [u8]) {
         let mut position = 0;
         while !into.is_empty() {
-            let run = self.chunk_at(position, into.len());
-            if run.is_empty() {
+            let chunk = self.chunk_at(position, into.len());
+            if chunk.is_empty() {
                 return;
             }
-            let (now, rest) = into.split_at_mut(run.len().min(into.len()));
-            now.copy_from_slice(run.get(..now.len()).unwrap_or_default());
-            position += run.len() as u64;
+            let (head, rest) = into.split_at_mut(chunk.len().min(into.len()));
+            head.copy_from_slice(chunk.get(..head.len()).unwrap_or_default());
+            position += chunk.len() as u64;
             into = rest;
         }
     }
@@ -164,9 +164,9 @@ impl HttpBody for Body {
                 )
             }
             Kind::Pattern { pattern, position } => {
-                let run = pattern.chunk_at(*position, FRAME_BYTES);
-                *position += run.len() as u64;
-                Poll::Ready((!run.is_empty()).then(|| Ok(Frame::data(run))))
+                let chunk = pattern.chunk_at(*position, FRAME_BYTES);
+                *position += chunk.len() as u64;
+                Poll::Ready((!chunk.is_empty()).then(|| Ok(Frame::data(chunk))))
             }
         }
     }

@@ -75,32 +75,32 @@ impl Call<'_> {
 
 impl Service {
     pub(crate) fn new(
-        access: &ServiceConfig<'_>,
+        service_config: &ServiceConfig<'_>,
         connect_deadline: Duration,
         response_deadline: Duration,
     ) -> Result<Self, ClientError> {
-        Self::build(&["http"], None, access, connect_deadline, response_deadline)
+        Self::build(&["http"], None, service_config, connect_deadline, response_deadline)
     }
 
     /// The same, of an endpoint over TLS too: it shows a certificate of the file, or without one, of whom the system trusts.
     pub(crate) fn with_tls(
         ca_bundle: Option<&Path>,
-        access: &ServiceConfig<'_>,
+        service_config: &ServiceConfig<'_>,
         connect_deadline: Duration,
         response_deadline: Duration,
     ) -> Result<Self, ClientError> {
-        Self::build(&["http", "https"], ca_bundle, access, connect_deadline, response_deadline)
+        Self::build(&["http", "https"], ca_bundle, service_config, connect_deadline, response_deadline)
     }
 
     fn build(
         schemes: &[&str],
         ca_bundle: Option<&Path>,
-        access: &ServiceConfig<'_>,
+        service_config: &ServiceConfig<'_>,
         connect_deadline: Duration,
         response_deadline: Duration,
     ) -> Result<Self, ClientError> {
-        let unusable = || ClientError::Endpoint(access.endpoint.to_owned());
-        let uri: http::Uri = access.endpoint.parse().map_err(|_| unusable())?;
+        let unusable = || ClientError::Endpoint(service_config.endpoint.to_owned());
+        let uri: http::Uri = service_config.endpoint.parse().map_err(|_| unusable())?;
         let scheme = uri.scheme_str().filter(|scheme| schemes.contains(scheme)).ok_or_else(unusable)?;
         let host = uri.authority().ok_or_else(unusable)?.as_str();
         if host.contains('@') || uri.query().is_some() {
@@ -116,10 +116,10 @@ impl Service {
             origin: format!("{scheme}://{host}"),
             host: host.to_owned(),
             prefix: uri.path().trim_end_matches('/').to_owned(),
-            region: access.region.to_owned(),
-            access_key: access.access_key.to_owned(),
-            secret_key: access.secret_key.to_owned(),
-            session_token: access.session_token.map(str::to_owned),
+            region: service_config.region.to_owned(),
+            access_key: service_config.access_key.to_owned(),
+            secret_key: service_config.secret_key.to_owned(),
+            session_token: service_config.session_token.map(str::to_owned),
             response_deadline,
             http: match scheme {
                 "https" => Http::tls(connector, tls::config(ca_bundle)?),
@@ -132,8 +132,9 @@ impl Service {
     pub(crate) async fn send(&self, call: Call<'_>) -> Result<Response<Incoming>, ClientError> {
         let bytes = call.body.size_hint().exact().unwrap_or(0);
         let request = self.sign(call, SystemTime::now())?;
-        let within = response_timeout(self.response_deadline, bytes).scaled();
-        let reply = timeout(within, self.http.request(request)).await.map_err(|_| ClientError::TimedOut)?;
+        let time_limit = response_timeout(self.response_deadline, bytes).scaled();
+        let reply =
+            timeout(time_limit, self.http.request(request)).await.map_err(|_| ClientError::TimedOut)?;
         let response = reply.map_err(|error| match error.is_connect() {
             true => {
                 ClientError::Unreachable(format!("failed to reach {}: {}", self.origin, error_chain(&error)))
@@ -242,7 +243,7 @@ mod tests {
 
     const SIGNING_TIME: Duration = Duration::from_secs(784_111_777);
 
-    fn access(endpoint: &str) -> ServiceConfig<'_> {
+    fn service_config(endpoint: &str) -> ServiceConfig<'_> {
         ServiceConfig {
             endpoint,
             region: "us-east-1",
@@ -253,7 +254,7 @@ mod tests {
     }
 
     fn service(endpoint: &str) -> Result<Service, ClientError> {
-        let access = access(endpoint);
+        let access = service_config(endpoint);
         Service::new(&access, Duration::from_secs(1), Duration::from_secs(1))
     }
 
@@ -305,7 +306,7 @@ mod tests {
     async fn idle_connection_uses_keepalive() {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let endpoint = format!("http://{}", listener.local_addr().unwrap());
-        let service = Service::new(&access(&endpoint), USER_TIMEOUT, USER_TIMEOUT).unwrap();
+        let service = Service::new(&service_config(&endpoint), USER_TIMEOUT, USER_TIMEOUT).unwrap();
         let call = Call::new(Method::GET, bucket_path("bucket").unwrap());
         let request = tokio::spawn(async move { service.send(call).await.map(drop) });
         let (_connection, client) = listener.accept().await.unwrap();

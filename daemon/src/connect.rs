@@ -126,12 +126,12 @@ pub async fn connect_scope_within(
 ) -> Result<Metadata> {
     let (end, mut pause, mut log_limiter) = (Instant::now() + deadline, POLL_INTERVAL, LogLimiter::default());
     loop {
-        let (error, passes) = match connect_with(section, scope).await {
+        let (error, is_transient) = match connect_with(section, scope).await {
             Ok(metadata) if !metadata.config().slots.is_empty() => return Ok(metadata),
             Ok(_) => (NotBootstrapped.into(), true),
             Err(error) => {
-                let passes = error.downcast_ref().is_some_and(MetadataError::is_retryable);
-                (error, passes)
+                let is_transient = error.downcast_ref().is_some_and(MetadataError::is_retryable);
+                (error, is_transient)
             }
         };
         let now = Instant::now();
@@ -142,7 +142,7 @@ pub async fn connect_scope_within(
         if let Some(left_out) = log_limiter.admit(&line, now.into_std()) {
             tracing::warn!(left_out, "{line}");
         }
-        pause = if passes { POLL_INTERVAL } else { (pause * 2).min(MISCONFIGURED_BACKOFF_MAX) };
+        pause = if is_transient { POLL_INTERVAL } else { (pause * 2).min(MISCONFIGURED_BACKOFF_MAX) };
         sleep(pause).await;
     }
 }

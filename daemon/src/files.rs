@@ -38,18 +38,18 @@ pub fn free_bytes(path: &Path) -> Result<u64> {
 pub fn write_private_text(path: &Path, text: &str) -> Result<()> {
     let Some(dir) = path.parent() else { bail!("{} has no parent directory", path.display()) };
     let context = || format!("failed to write {}", path.display());
-    let fresh = path.with_extension("new");
-    match std::fs::remove_file(&fresh) {
+    let temp_path = path.with_extension("new");
+    match std::fs::remove_file(&temp_path) {
         Err(error) if error.kind() != ErrorKind::NotFound => return Err(error).with_context(context),
         _ => {}
     }
     // It must not exist yet: through a link that somebody left there, this would overwrite another file or hand out its contents.
     let mut file =
-        File::options().write(true).create_new(true).mode(0o600).open(&fresh).with_context(context)?;
+        File::options().write(true).create_new(true).mode(0o600).open(&temp_path).with_context(context)?;
     keep_owner(&file, path).with_context(context)?;
     file.write_all(text.as_bytes()).with_context(context)?;
     file.sync_all().with_context(context)?;
-    std::fs::rename(&fresh, path).with_context(context)?;
+    std::fs::rename(&temp_path, path).with_context(context)?;
     File::open(dir).and_then(|dir| dir.sync_all()).with_context(context)
 }
 

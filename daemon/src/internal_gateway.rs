@@ -39,7 +39,7 @@ pub async fn with_gateway<T>(
     let gateway = Gateway::start(config).await?;
     let outcome = tokio::select! {
         outcome = work(&gateway) => outcome,
-        requested = interrupted => requested?.and_then(|()| bail!("interrupted")),
+        signal = interrupted => signal?.and_then(|()| bail!("interrupted")),
     };
     gateway.shutdown().await;
     outcome

@@ -213,8 +213,8 @@ mod tests {
     #[test]
     fn directory_is_on_the_nearest_file_system() {
         let mounts = mounts(host().path());
-        let new = |dir: &str| mount_of(&mounts, Path::new(dir)).unwrap().device.as_str();
-        assert_eq!((new("/mnt/disk 1/tenfour"), new("/mnt/disk 10/tenfour")), ("8:1", "254:0"));
+        let device = |dir: &str| mount_of(&mounts, Path::new(dir)).unwrap().device.as_str();
+        assert_eq!((device("/mnt/disk 1/tenfour"), device("/mnt/disk 10/tenfour")), ("8:1", "254:0"));
         assert_eq!(mounts[1].options, ["rw", "noatime", "rw", "nobarrier"]);
     }
 

@@ -80,9 +80,9 @@ async fn check(gateway: &Gateway, rows: &[StripeRow], widths: &mut WidthSummary)
         // A shard that is not where its row said may have been moved, or deleted with its object.
         let degraded = refresh_rows(gateway.metadata(), degraded).await?;
         let map = gateway.metadata().map();
-        let (known, to_recheck): (Vec<_>, Vec<_>) =
+        let (settled, to_recheck): (Vec<_>, Vec<_>) =
             degraded.into_iter().partition(|(row, intact)| is_last || *intact >= reachable_shards(&map, row));
-        full.into_iter().chain(known).for_each(|(_, intact)| widths.add(intact));
+        full.into_iter().chain(settled).for_each(|(_, intact)| widths.add(intact));
         rows = to_recheck.into_iter().map(|(row, _)| row).collect();
     }
     Ok(())
@@ -98,7 +98,7 @@ fn reachable_shards(map: &ClusterMap, row: &StripeRow) -> usize {
 
 /// The rows by the newest state of the cluster, without those that are gone, each with its number of whole shards.
 async fn refresh_rows(metadata: &Metadata, rows: Vec<(StripeRow, usize)>) -> Result<Vec<(StripeRow, usize)>> {
-    let mut now = Vec::new();
+    let mut refreshed = Vec::new();
     for rows in rows.chunk_by(|(one, _), (next, _)| one.id.meta_group == next.id.meta_group) {
         for rows in rows.chunks(STRIPE_STATES_MAX) {
             let stripes: Vec<_> = rows.iter().map(|(row, _)| row.id).collect();
@@ -110,16 +110,16 @@ async fn refresh_rows(metadata: &Metadata, rows: Vec<(StripeRow, usize)>) -> Res
             for ((row, intact), outcome) in rows.iter().zip(outcomes) {
                 match outcome {
                     StripeState::Referenced { group, overrides } => {
-                        now.push((StripeRow { group, overrides, ..row.clone() }, *intact));
+                        refreshed.push((StripeRow { group, overrides, ..row.clone() }, *intact));
                     }
                     StripeState::Undecided | StripeState::Garbage => {}
-                    StripeState::Unknown => now.push((row.clone(), *intact)),
+                    StripeState::Unknown => refreshed.push((row.clone(), *intact)),
                 }
             }
         }
     }
-    if !now.is_empty() {
+    if !refreshed.is_empty() {
         metadata.refresh_map().await?;
     }
-    Ok(now)
+    Ok(refreshed)
 }

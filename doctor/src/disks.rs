@@ -23,7 +23,7 @@ const NETWORK_FILE_SYSTEMS: [&str; 6] = ["nfs", "nfs4", "cifs", "fuse", "ceph", 
 /// All of that.
 pub fn check(root: &HostRoot, configured: &HostConfig) -> Vec<Finding> {
     let mounts = mounts(&root.path("/"));
-    let mut found = Vec::new();
+    let mut findings = Vec::new();
     // Folders of nodes' disks by the file system that they are on, and what was looked at.
     let mut shared: BTreeMap<&Path, Vec<String>> = BTreeMap::new();
     let mut seen: Vec<&Mount> = Vec::new();
@@ -31,23 +31,24 @@ pub fn check(root: &HostRoot, configured: &HostConfig) -> Vec<Finding> {
         for disk in &role.disks {
             let shown = disk.dir.display().to_string();
             let Some(mount) = mount_of(&mounts, &disk.dir) else {
-                found.push(Finding::unchecked(TOPIC, format!("cannot determine which disk {shown} is on")));
+                findings
+                    .push(Finding::unchecked(TOPIC, format!("cannot determine which disk {shown} is on")));
                 continue;
             };
             if let Some(finding) = check_mounted(root, disk, mount) {
-                found.push(finding);
+                findings.push(finding);
                 continue;
             }
             if role.name == "node" {
                 shared.entry(&mount.point).or_default().push(shown);
             }
-            found.extend(check_dir(root, role, disk, mount));
+            findings.extend(check_dir(root, role, disk, mount));
             if !seen.contains(&mount) {
-                found.extend(check_mount(root, mount));
+                findings.extend(check_mount(root, mount));
                 seen.push(mount);
             }
             if role.name == "meta" {
-                found.extend(check_rotational(root, mount));
+                findings.extend(check_rotational(root, mount));
             }
         }
     }
@@ -57,9 +58,9 @@ pub fn check(root: &HostRoot, configured: &HostConfig) -> Vec<Finding> {
             dirs.join(" and "),
             point.display()
         );
-        found.push(Finding::warning(TOPIC, text));
+        findings.push(Finding::warning(TOPIC, text));
     }
-    found
+    findings
 }
 
 /// A disk that is not mounted leaves its folder to the system's. What the node looks at when it starts is looked at here too: the capacity.
@@ -70,7 +71,7 @@ fn check_mounted(root: &HostRoot, disk: &Disk, mount: &Mount) -> Option<Finding>
             format!("the disk for {shown} is not mounted at {}, where {source} expects it", point.display());
         return Some(Finding::fatal(TOPIC, text).with_fix(format!("mount {}", point.display())));
     }
-    let size = disk.dir.ancestors().find_map(|above| size_bytes(&root.path(above)).ok())?;
+    let size = disk.dir.ancestors().find_map(|ancestor| size_bytes(&root.path(ancestor)).ok())?;
     let capacity = disk.capacity.filter(|capacity| size > 0 && capacity / 8 * 7 > size)?;
     if !root.is_absent(disk.dir.join(SUPERBLOCK)) {
         return None;
@@ -88,10 +89,10 @@ fn check_mounted(root: &HostRoot, disk: &Disk, mount: &Mount) -> Option<Finding>
 
 fn check_dir(root: &HostRoot, role: &Role, disk: &Disk, mount: &Mount) -> Vec<Finding> {
     let (shown, path) = (disk.dir.display(), root.path(&disk.dir));
-    let mut found = Vec::new();
+    let mut findings = Vec::new();
     if mount.point.parent().is_none() && role.name == "node" {
         let text = format!("{shown} is on the system disk: if it fills up, so does the root file system");
-        found.push(Finding::warning(TOPIC, text));
+        findings.push(Finding::warning(TOPIC, text));
     }
     let user = root.text("etc/passwd").and_then(|users| {
         users.lines().find_map(|line| line.strip_prefix("tenfour:")?.split(':').nth(1)?.parse::<u32>().ok())
@@ -104,25 +105,25 @@ fn check_dir(root: &HostRoot, role: &Role, disk: &Disk, mount: &Mount) -> Vec<Fi
                 && root
                     .path(parent_of(&disk.dir))
                     .metadata()
-                    .is_ok_and(|above| Some(above.uid()) != user) =>
+                    .is_ok_and(|ancestor| Some(ancestor.uid()) != user) =>
         {
             let text = format!("{shown} does not exist, and the user tenfour cannot create it");
-            found.push(
+            findings.push(
                 Finding::fatal(TOPIC, text)
                     .with_fix(format!("install -d -o tenfour -g tenfour -m 700 {shown}")),
             );
         }
         Ok(dir) if user.is_some_and(|user| user != dir.uid()) => {
             let text = format!("{shown} is not owned by the user tenfour, which runs the {}", role.name);
-            found.push(Finding::fatal(TOPIC, text).with_fix(format!("chown -R tenfour: {shown}")));
+            findings.push(Finding::fatal(TOPIC, text).with_fix(format!("chown -R tenfour: {shown}")));
         }
         _ => {}
     }
-    let Some(free) = disk.dir.ancestors().find_map(|above| free_bytes(&root.path(above)).ok()) else {
-        return found;
+    let Some(free) = disk.dir.ancestors().find_map(|ancestor| free_bytes(&root.path(ancestor)).ok()) else {
+        return findings;
     };
     let is_new = root.is_absent(disk.dir.join(SUPERBLOCK));
-    found.push(match disk.capacity {
+    findings.push(match disk.capacity {
         Some(capacity) if is_new && capacity / 8 * 7 > free => {
             let text = format!(
                 "{shown} has a configured capacity of {}, but only {} are free: lower its `capacity`",
@@ -143,7 +144,7 @@ fn check_dir(root: &HostRoot, role: &Role, disk: &Disk, mount: &Mount) -> Vec<Fi
             format!("{shown} is on {} ({}), with {} free", mount.point.display(), mount.kind, ByteSize(free)),
         ),
     });
-    found
+    findings
 }
 
 fn parent_of(dir: &Path) -> &Path {
@@ -152,34 +153,34 @@ fn parent_of(dir: &Path) -> &Path {
 
 /// The file system, and the disk below it.
 fn check_mount(root: &HostRoot, mount: &Mount) -> Vec<Finding> {
-    let (point, mut found) = (mount.point.display(), Vec::new());
+    let (point, mut findings) = (mount.point.display(), Vec::new());
     let has = |option: &str| mount.options.iter().any(|known| known == option);
     if ["tmpfs", "ramfs"].contains(&mount.kind.as_str()) {
-        found.push(Finding::fatal(
+        findings.push(Finding::fatal(
             TOPIC,
             format!("{point} is in memory ({}): its contents are lost on reboot", mount.kind),
         ));
     } else if NETWORK_FILE_SYSTEMS.iter().any(|kind| mount.kind == *kind || mount.kind.starts_with("fuse.")) {
-        found.push(Finding::warning(
+        findings.push(Finding::warning(
             TOPIC,
             format!("{point} is not a local disk ({}): acknowledged writes may be lost", mount.kind),
         ));
     }
     if has("ro") {
         let text = format!("{point} is mounted read-only, possibly after a disk error (see dmesg)");
-        found.push(Finding::fatal(TOPIC, text).with_fix(format!("mount -o remount,rw {point}")));
+        findings.push(Finding::fatal(TOPIC, text).with_fix(format!("mount -o remount,rw {point}")));
     }
     if has("nobarrier") || has("barrier=0") {
         let text =
             format!("{point} is mounted without barriers, so a power failure loses acknowledged writes");
-        found.push(Finding::fatal(TOPIC, text).with_fix(format!("mount -o remount,barrier {point}")));
+        findings.push(Finding::fatal(TOPIC, text).with_fix(format!("mount -o remount,barrier {point}")));
     }
     let Some(disk) = disk_of(root, mount) else {
-        found.push(Finding::unchecked(
+        findings.push(Finding::unchecked(
             TOPIC,
             format!("cannot identify the disk under {point}: write cache and sector size were not checked"),
         ));
-        return found;
+        return findings;
     };
     let name = &disk.name;
     // Documentation/ABI/stable/sysfs-block: `write_cache` is what the kernel believes, and it sends no flushes to a disk that writes through.
@@ -193,34 +194,34 @@ fn check_mount(root: &HostRoot, mount: &Mount) -> Vec<Finding> {
         let text = format!(
             "{name} has a write cache, but the kernel is set to assume it has none: a power failure loses acknowledged writes"
         );
-        found.push(
+        findings.push(
             Finding::fatal(TOPIC, text)
                 .with_fix(format!("echo 'write back' > /sys/block/{name}/queue/write_cache")),
         );
     } else if kernel_cache.is_empty() {
-        found.push(Finding::unchecked(TOPIC, format!("cannot read the write cache mode of {name}")));
+        findings.push(Finding::unchecked(TOPIC, format!("cannot read the write cache mode of {name}")));
     } else {
         let detail = if kernel_cache == "write back" {
             "its write cache is flushed"
         } else {
             "it has no volatile write cache"
         };
-        found.push(Finding::ok(TOPIC, format!("acknowledged writes to {name} are durable: {detail}")));
+        findings.push(Finding::ok(TOPIC, format!("acknowledged writes to {name} are durable: {detail}")));
     }
     let sector = disk.device.number("queue/logical_block_size").unwrap_or(512);
     if sector > BLOCK_BYTES as u64 {
         let text = format!(
             "{name} has {sector}-byte sectors, but tenfour writes {BLOCK_BYTES}-byte blocks: reformat it with smaller sectors, or use another disk"
         );
-        found.push(Finding::fatal(TOPIC, text).with_fix(format!("nvme id-ns -H /dev/{name}")));
+        findings.push(Finding::fatal(TOPIC, text).with_fix(format!("nvme id-ns -H /dev/{name}")));
     }
     if disk.partition.number("alignment_offset").is_some_and(|offset| offset > 0) {
         let text = format!(
             "the partition of {point} is not aligned to a sector of {name}, so small writes need a read first: recreate the partition (this erases it)"
         );
-        found.push(Finding::warning(TOPIC, text));
+        findings.push(Finding::warning(TOPIC, text));
     }
-    found
+    findings
 }
 
 fn check_rotational(root: &HostRoot, mount: &Mount) -> Option<Finding> {

@@ -207,7 +207,7 @@ mod tests {
         let mut findings = run_checks(&root, &configured, |_| {
             Ok(TrafficClasses { pfc_priorities: Some(0), ..TrafficClasses::default() })
         });
-        for begin in [
+        for prefix in [
             "eth1 has an MTU of 1500",
             "eth1 ignores the DSCP",
             "eth1 has PFC disabled for priority 3",
@@ -218,7 +218,7 @@ mod tests {
             "Linux 5.4 does not support io_uring",
             "no time synchronisation service is running",
         ] {
-            assert!(find_by_prefix(&findings, begin).verdict <= Severity::Warning, "{begin}");
+            assert!(find_by_prefix(&findings, prefix).verdict <= Severity::Warning, "{prefix}");
         }
         assert_eq!(
             find_by_prefix(&findings, "10.0.0.4:9201, the node's listen address, is in use").verdict,

@@ -41,22 +41,22 @@ pub fn check(
     processes: &[Process],
     has_device: bool,
 ) -> Vec<Finding> {
-    let mut found = Vec::new();
+    let mut findings = Vec::new();
     for role in &configured.roles {
         match limits_of(root, role, processes) {
             Some(limits) => {
-                found.extend(check_memlock(role, limits, configured.needs_rdma).filter(|_| has_device));
-                found.push(check_nofile(role, limits));
+                findings.extend(check_memlock(role, limits, configured.needs_rdma).filter(|_| has_device));
+                findings.push(check_nofile(role, limits));
             }
-            None => found.push(Finding::unchecked(
+            None => findings.push(Finding::unchecked(
                 TOPIC,
                 format!("cannot read the resource limits of the {}", role.name),
             )),
         }
     }
-    found.extend(check_huge_pages(root, configured, has_device));
-    found.extend(memory(root, configured));
-    found
+    findings.extend(check_huge_pages(root, configured, has_device));
+    findings.extend(memory(root, configured));
+    findings
 }
 
 fn limits_of(root: &HostRoot, role: &Role, processes: &[Process]) -> Option<Limits> {
@@ -66,8 +66,8 @@ fn limits_of(root: &HostRoot, role: &Role, processes: &[Process]) -> Option<Limi
         let is_ours = process.service(root).is_some_and(|service| service.starts_with("tenfour@"));
         let limits =
             process_limits(root, &id, if is_ours { LimitSource::Process } else { LimitSource::Shell })?;
-        let check_memlock = if has_ipc_lock(root, &id) { u64::MAX } else { limits.memlock };
-        return Some(Limits { memlock: check_memlock, ..limits });
+        let memlock = if has_ipc_lock(root, &id) { u64::MAX } else { limits.memlock };
+        return Some(Limits { memlock, ..limits });
     }
     service_limits(root, role.name).or_else(|| process_limits(root, "self", LimitSource::Shell))
 }
@@ -92,10 +92,10 @@ fn has_ipc_lock(root: &HostRoot, id: &str) -> bool {
 
 /// As the unit says, and the files that add to it.
 fn service_limits(root: &HostRoot, role: &str) -> Option<Limits> {
-    let own = ["tenfour@.service".to_owned(), format!("tenfour@{role}.service")];
-    let unit = UNIT_DIRS.iter().find_map(|dir| root.text(format!("{dir}/{}", own[0])))?;
+    let unit_names = ["tenfour@.service".to_owned(), format!("tenfour@{role}.service")];
+    let unit = UNIT_DIRS.iter().find_map(|dir| root.text(format!("{dir}/{}", unit_names[0])))?;
     let mut text = unit;
-    for name in &own {
+    for name in &unit_names {
         let dir = format!("etc/systemd/system/{name}.d");
         for file in root.names(&dir) {
             text = format!("{text}\n{}", root.text(format!("{dir}/{file}")).unwrap_or_default());
@@ -198,8 +198,9 @@ fn check_huge_pages(root: &HostRoot, configured: &HostConfig, has_device: bool) 
     if !["[never]", "[deny]"].iter().any(|off| mode.contains(off)) {
         return Some(Finding::ok(TOPIC, "transparent huge pages are enabled for registered memory"));
     }
-    let who = if has_device { "RDMA cards" } else { "processors" };
-    let text = format!("registered memory does not use huge pages, so {who} need more address translations");
+    let hardware = if has_device { "RDMA cards" } else { "processors" };
+    let text =
+        format!("registered memory does not use huge pages, so {hardware} need more address translations");
     let at_boot = format!("echo 'w /{file} - - - - advise' > /etc/tmpfiles.d/tenfour.conf");
     Some(Finding::warning(TOPIC, text).with_fix(format!("echo advise > /{file}")).with_fix(at_boot))
 }
@@ -250,14 +251,14 @@ mod tests {
     #[test]
     fn shell_limits_are_too_low() {
         let findings = run_checks(&[(SHMEM, "always within_size advise [never] deny force")], 1 << 30);
-        let check_memlock = find_by_prefix(&findings, "an RDMA device locks");
-        assert_eq!(check_memlock.verdict, Severity::Stops);
+        let memlock = find_by_prefix(&findings, "an RDMA device locks");
+        assert_eq!(memlock.verdict, Severity::Stops);
         assert!(
-            check_memlock.text.ends_with("locks 1GiB of the node's memory, and the process may lock 8MiB"),
+            memlock.text.ends_with("locks 1GiB of the node's memory, and the process may lock 8MiB"),
             "{}",
-            check_memlock.text
+            memlock.text
         );
-        assert!(check_memlock.commands[0].contains("memlock unlimited"));
+        assert!(memlock.commands[0].contains("memlock unlimited"));
         assert_eq!(
             find_by_prefix(&findings, "the node is limited to 1024 open files").verdict,
             Severity::Warning

@@ -18,11 +18,11 @@ pub fn check(root: &HostRoot, ports: &[Port], configured: &HostConfig) -> Vec<Fi
     if ports.is_empty() {
         return vec![report_no_device(root, configured.needs_rdma)];
     }
-    let mut found = Vec::new();
+    let mut findings = Vec::new();
     if !cfg!(feature = "verbs") {
         let text =
             "this host has RDMA devices, but this binary was built without `verbs` and cannot use them";
-        found.push(Finding::warning(TOPIC, text).with_fix("cargo build --release --features verbs"));
+        findings.push(Finding::warning(TOPIC, text).with_fix("cargo build --release --features verbs"));
     }
     // The libraries look for these files.
     for (file, module) in
@@ -32,22 +32,23 @@ pub fn check(root: &HostRoot, ports: &[Port], configured: &HostConfig) -> Vec<Fi
             let text =
                 format!("the kernel module {module} is not loaded, so programs cannot find the RDMA devices");
             let at_boot = format!("echo {module} > /etc/modules-load.d/{module}.conf");
-            found.push(Finding::fatal(TOPIC, text).with_fix(format!("modprobe {module}")).with_fix(at_boot));
+            findings
+                .push(Finding::fatal(TOPIC, text).with_fix(format!("modprobe {module}")).with_fix(at_boot));
         }
     }
-    let works = ports.iter().any(|port| port.is_active);
+    let any_active = ports.iter().any(|port| port.is_active);
     for port in ports {
         if port.is_active {
-            found.extend(check_active_port(root, port));
+            findings.extend(check_active_port(root, port));
         } else {
-            found.push(check_inactive_port(root, port, works));
+            findings.push(check_inactive_port(root, port, any_active));
         }
-        found.extend(check_pcie_slot(root, port));
+        findings.extend(check_pcie_slot(root, port));
     }
-    found.extend(check_listen_addresses(ports, configured));
-    let judge =
+    findings.extend(check_listen_addresses(ports, configured));
+    let adjust_severity =
         |finding: Finding| if configured.needs_rdma { finding } else { finding.downgrade_to_warning() };
-    found.into_iter().map(judge).collect()
+    findings.into_iter().map(adjust_severity).collect()
 }
 
 /// Devices of NVIDIA's (Mellanox's) cards need a driver that not every system loads by itself.
@@ -76,7 +77,7 @@ fn report_no_device(root: &HostRoot, is_needed: bool) -> Finding {
     }
 }
 
-fn check_inactive_port(root: &HostRoot, port: &Port, others_work: bool) -> Finding {
+fn check_inactive_port(root: &HostRoot, port: &Port, others_active: bool) -> Finding {
     let text = |name: &str| root.text(port.sysfs_path(name)).unwrap_or_default();
     let (state, physical) = (text("state"), text("phys_state"));
     let (reason, command) = match (port.kind, &port.interface) {
@@ -91,7 +92,7 @@ fn check_inactive_port(root: &HostRoot, port: &Port, others_work: bool) -> Findi
         _ => ("no link partner: check the cable and the switch port", None),
     };
     let text = format!("{} is not active ({state}, {physical}): {reason}", port.name());
-    let finding = if others_work { Finding::warning(TOPIC, text) } else { Finding::fatal(TOPIC, text) };
+    let finding = if others_active { Finding::warning(TOPIC, text) } else { Finding::fatal(TOPIC, text) };
     match command {
         Some(command) => finding.with_fix(command),
         None => finding,
@@ -108,42 +109,42 @@ fn is_admin_down(root: &HostRoot, interface: &str) -> bool {
 fn check_active_port(root: &HostRoot, port: &Port) -> Vec<Finding> {
     let name = port.name();
     let rate = root.text(port.sysfs_path("rate")).unwrap_or_else(|| "an unknown rate".to_owned());
-    let mut found = vec![Finding::ok(TOPIC, format!("{name} is active at {rate}"))];
+    let mut findings = vec![Finding::ok(TOPIC, format!("{name} is active at {rate}"))];
     if port.kind == Kind::Roce {
-        found.extend(check_gids(root, port));
+        findings.extend(check_gids(root, port));
     }
     let Some(interface) = port.interface.as_deref().filter(|_| port.kind != Kind::InfiniBand) else {
-        return found;
+        return findings;
     };
     match root.number(format!("sys/class/net/{interface}/mtu")) {
         Some(mtu) if mtu < MTU_MIN => {
             let text = format!(
                 "{interface} has an MTU of {mtu}, so RDMA packets carry less than 4 KiB: an MTU of {MTU_RECOMMENDED} or more on all hosts and switches at least halves the packet count"
             );
-            found.push(
+            findings.push(
                 Finding::warning(TOPIC, text).with_fix(format!("ip link set dev {interface} mtu 9000")),
             );
         }
-        Some(mtu) => found.push(Finding::ok(TOPIC, format!("{interface} has an MTU of {mtu}"))),
-        None => found.push(Finding::unchecked(TOPIC, format!("cannot read the MTU of {interface}"))),
+        Some(mtu) => findings.push(Finding::ok(TOPIC, format!("{interface} has an MTU of {mtu}"))),
+        None => findings.push(Finding::unchecked(TOPIC, format!("cannot read the MTU of {interface}"))),
     }
-    found
+    findings
 }
 
 fn check_gids(root: &HostRoot, port: &Port) -> Vec<Finding> {
     let (name, interface) = (port.name(), port.interface.as_deref().unwrap_or("DEVICE"));
-    let mut found = Vec::new();
+    let mut findings = Vec::new();
     let addresses: Vec<String> = port.addresses().map(|address| address.to_string()).collect();
     if !addresses.is_empty() {
-        found.push(Finding::ok(TOPIC, format!("{name} uses RoCE v2 on {}", addresses.join(", "))));
+        findings.push(Finding::ok(TOPIC, format!("{name} uses RoCE v2 on {}", addresses.join(", "))));
     } else if port.gids.iter().any(|(_, kind)| kind == "RoCE v2") {
         let text = format!("{name} has no IP address, so it cannot accept RDMA connections");
-        found.push(
+        findings.push(
             Finding::fatal(TOPIC, text).with_fix(format!("ip address add ADDRESS/BITS dev {interface}")),
         );
     } else {
         let text = format!("{name} has no RoCE v2 GID, which tenfour and routers require");
-        found.push(
+        findings.push(
             Finding::fatal(TOPIC, text).with_fix(format!("ip address add ADDRESS/BITS dev {interface}")),
         );
     }
@@ -151,9 +152,9 @@ fn check_gids(root: &HostRoot, port: &Port) -> Vec<Finding> {
     let mode = format!("sys/kernel/config/rdma_cm/{}/ports/{}/default_roce_mode", port.device, port.number());
     if root.text(&mode).is_some_and(|mode| mode.ends_with("v1")) {
         let text = format!("connections from {name} default to RoCE v1, which is not routable");
-        found.push(Finding::fatal(TOPIC, text).with_fix(format!("echo 'RoCE v2' > /{mode}")));
+        findings.push(Finding::fatal(TOPIC, text).with_fix(format!("echo 'RoCE v2' > /{mode}")));
     }
-    found
+    findings
 }
 
 fn check_pcie_slot(root: &HostRoot, port: &Port) -> Option<Finding> {
@@ -162,11 +163,11 @@ fn check_pcie_slot(root: &HostRoot, port: &Port) -> Option<Finding> {
         let text = root.text(port.device_sysfs_path(&format!("{which}_link_speed")))?;
         text.split(' ').next()?.parse::<f64>().ok()
     };
-    let (now, max) = (lanes("current")?, lanes("max")?);
-    let slower = speed("current").zip(speed("max")).filter(|(now, max)| now < max);
+    let (current, max) = (lanes("current")?, lanes("max")?);
+    let slower = speed("current").zip(speed("max")).filter(|(current, max)| current < max);
     let how = match slower {
-        _ if now < max => format!("{now} of its {max} PCI Express lanes"),
-        Some((now, max)) => format!("{now} of the {max} GT/s of its PCI Express link"),
+        _ if current < max => format!("{current} of its {max} PCI Express lanes"),
+        Some((current, max)) => format!("{current} of the {max} GT/s of its PCI Express link"),
         None => return None,
     };
     let text =
@@ -176,35 +177,38 @@ fn check_pcie_slot(root: &HostRoot, port: &Port) -> Option<Finding> {
 
 /// A node or gateway is reached over RDMA only at addresses of the devices.
 fn check_listen_addresses(ports: &[Port], configured: &HostConfig) -> Vec<Finding> {
-    let known: Vec<IpAddr> = ports.iter().flat_map(Port::addresses).collect();
-    if known.is_empty() || ports.iter().any(|port| port.kind != Kind::Roce) {
+    let rdma_addresses: Vec<IpAddr> = ports.iter().flat_map(Port::addresses).collect();
+    if rdma_addresses.is_empty() || ports.iter().any(|port| port.kind != Kind::Roce) {
         return Vec::new();
     }
-    let mut found = Vec::new();
+    let mut findings = Vec::new();
     for role in &configured.roles {
         let mut addresses =
-            role.endpoints.iter().filter(|place| place.is_rdma).filter_map(|place| match place.address {
-                HostPort::Ip(address) => Some((address.ip().to_canonical(), place.is_tcp)),
-                HostPort::Name(_) => None,
+            role.endpoints.iter().filter(|endpoint| endpoint.is_rdma).filter_map(|endpoint| {
+                match endpoint.address {
+                    HostPort::Ip(address) => Some((address.ip().to_canonical(), endpoint.is_tcp)),
+                    HostPort::Name(_) => None,
+                }
             });
         let first = addresses.next();
-        let is_known = |(address, _): (IpAddr, bool)| address.is_unspecified() || known.contains(&address);
+        let is_known =
+            |(address, _): (IpAddr, bool)| address.is_unspecified() || rdma_addresses.contains(&address);
         let Some((address, is_tcp)) = first.filter(|first| !is_known(*first) && !addresses.any(is_known))
         else {
             continue;
         };
-        let known: Vec<String> = known.iter().map(ToString::to_string).collect();
-        let (name, known) = (role.name, known.join(", "));
+        let rdma_addresses: Vec<String> = rdma_addresses.iter().map(ToString::to_string).collect();
+        let (name, rdma_addresses) = (role.name, rdma_addresses.join(", "));
         let text = format!(
-            "the {name} listens on {address}, which is not an address of an RDMA device: configure it to listen on {known}"
+            "the {name} listens on {address}, which is not an address of an RDMA device: configure it to listen on {rdma_addresses}"
         );
-        found.push(if is_tcp {
+        findings.push(if is_tcp {
             Finding::warning(TOPIC, format!("{text}, or it will be reachable over TCP only"))
         } else {
             Finding::fatal(TOPIC, text)
         });
     }
-    found
+    findings
 }
 
 #[cfg(test)]
@@ -225,9 +229,9 @@ mod tests {
     #[test]
     fn healthy_card_passes() {
         let findings = run_checks(&[], &HostConfig::default());
-        let is_well =
+        let is_ok =
             |finding: &Finding| finding.verdict == Severity::Well || finding.text.contains("built without");
-        assert!(findings.len() > 2 && findings.iter().all(is_well), "{findings:#?}");
+        assert!(findings.len() > 2 && findings.iter().all(is_ok), "{findings:#?}");
     }
 
     #[test]
@@ -281,9 +285,9 @@ mod tests {
     #[test]
     fn listener_on_non_rdma_address_is_reported() {
         let listens = |address: &str| {
-            let place = ListenEndpoint { address: address.parse().unwrap(), is_tcp: true, is_rdma: true };
+            let endpoint = ListenEndpoint { address: address.parse().unwrap(), is_tcp: true, is_rdma: true };
             HostConfig {
-                roles: vec![Role { name: "node", endpoints: vec![place], ..Role::default() }],
+                roles: vec![Role { name: "node", endpoints: vec![endpoint], ..Role::default() }],
                 ..HostConfig::default()
             }
         };

@@ -20,24 +20,24 @@ pub fn check(
     traffic_class: u8,
     query_classes: impl Fn(&str) -> io::Result<TrafficClasses>,
 ) -> Vec<Finding> {
-    let mut found = Vec::new();
+    let mut findings = Vec::new();
     for port in ports.iter().filter(|port| port.kind == Kind::Roce) {
-        found.extend(check_packet_loss(root, port));
+        findings.extend(check_packet_loss(root, port));
         match &port.interface {
             Some(interface) if !port.is_software => {
-                found.extend(check_card(root, interface, traffic_class >> 2, query_classes(interface)));
-                found.extend(report_congestion(root, port));
+                findings.extend(check_card(root, interface, traffic_class >> 2, query_classes(interface)));
+                findings.extend(report_congestion(root, port));
             }
             _ => {
                 let text = format!(
                     "{} has no traffic classes: PFC, ECN and trust mode were not checked",
                     port.name()
                 );
-                found.push(Finding::unchecked(TOPIC, text));
+                findings.push(Finding::unchecked(TOPIC, text));
             }
         }
     }
-    found
+    findings
 }
 
 fn check_packet_loss(root: &HostRoot, port: &Port) -> Option<Finding> {
@@ -75,7 +75,7 @@ fn check_card(
     // NVIDIA's package has a tool of its own, and shows the mode in this file. Else the first DSCP with a priority switches the card over
     // ("net/mlx5e: Add dcbnl dscp to priority support").
     let has_tool = root.has("usr/bin/mlnx_qos");
-    let shown = root.text(format!("sys/class/net/{interface}/qos/trust"));
+    let trust_mode = root.text(format!("sys/class/net/{interface}/qos/trust"));
     let classes = match classes {
         Ok(classes) => classes,
         Err(error) => {
@@ -85,11 +85,12 @@ fn check_card(
             return vec![Finding::unchecked(TOPIC, text)];
         }
     };
-    let known = classes.priority_of_dscp.get(&dscp).copied();
-    let is_trusted = shown.map_or(!classes.priority_of_dscp.is_empty(), |mode| mode == "dscp");
-    let priority = known.filter(|priority| is_trusted && *priority > 0).unwrap_or(PRIORITY_RECOMMENDED);
-    let mut found = Vec::new();
-    if !is_trusted || known.is_none_or(|priority| priority == 0) {
+    let mapped_priority = classes.priority_of_dscp.get(&dscp).copied();
+    let is_trusted = trust_mode.map_or(!classes.priority_of_dscp.is_empty(), |mode| mode == "dscp");
+    let priority =
+        mapped_priority.filter(|priority| is_trusted && *priority > 0).unwrap_or(PRIORITY_RECOMMENDED);
+    let mut findings = Vec::new();
+    if !is_trusted || mapped_priority.is_none_or(|priority| priority == 0) {
         let reason = match is_trusted {
             false => "ignores the DSCP of packets".to_owned(),
             true => format!("gives RDMA packets (DSCP {dscp}) the same priority as all other traffic"),
@@ -99,16 +100,16 @@ fn check_card(
             true => format!("mlnx_qos -i {interface} --dscp2prio set,{dscp},{priority}"),
             false => format!("dcb app replace dev {interface} dscp-prio {dscp}:{priority}"),
         };
-        found.push(Finding::warning(TOPIC, format!("{interface} {reason}")).with_fix(command));
+        findings.push(Finding::warning(TOPIC, format!("{interface} {reason}")).with_fix(command));
     } else {
-        found.push(Finding::ok(
+        findings.push(Finding::ok(
             TOPIC,
             format!("{interface} maps RDMA packets (DSCP {dscp}) to priority {priority}"),
         ));
     }
     let (sent, received) = classes.pauses.get(usize::from(priority)).copied().unwrap_or_default();
     match classes.pfc_priorities {
-        None => found.push(Finding::unchecked(
+        None => findings.push(Finding::unchecked(
             TOPIC,
             format!("cannot read the PFC settings of {interface}: its driver does not report them"),
         )),
@@ -116,7 +117,7 @@ fn check_card(
             let text = format!(
                 "{interface} has PFC enabled for priority {priority}: {sent} pause frames sent, {received} received"
             );
-            found.push(Finding::ok(TOPIC, text));
+            findings.push(Finding::ok(TOPIC, text));
         }
         Some(_) => {
             let text = format!(
@@ -124,14 +125,14 @@ fn check_card(
             );
             let on =
                 (0..8).map(|each| if each == priority { "1" } else { "0" }).collect::<Vec<_>>().join(",");
-            found.push(Finding::warning(TOPIC, text).with_fix(match has_tool {
+            findings.push(Finding::warning(TOPIC, text).with_fix(match has_tool {
                 true => format!("mlnx_qos -i {interface} --pfc {on}"),
                 false => format!("dcb pfc set dev {interface} prio-pfc {priority}:on"),
             }));
         }
     }
-    found.extend(check_ecn(root, interface, priority));
-    found
+    findings.extend(check_ecn(root, interface, priority));
+    findings
 }
 
 /// ECN, where NVIDIA's package shows it (docs.nvidia.com, Explicit Congestion Notification).
@@ -219,7 +220,7 @@ mod tests {
         ];
         let untouched = TrafficClasses { pfc_priorities: Some(0), ..TrafficClasses::default() };
         let findings = run_checks(&files, &untouched);
-        let commands = |findings: &[Finding], begin| find_by_prefix(findings, begin).commands.join("; ");
+        let commands = |findings: &[Finding], prefix| find_by_prefix(findings, prefix).commands.join("; ");
         assert_eq!(commands(&findings, "eth1 ignores the DSCP"), "dcb app replace dev eth1 dscp-prio 26:3");
         assert_eq!(
             commands(&findings, "eth1 has PFC disabled for priority 3"),

@@ -19,12 +19,12 @@ const CAPABILITIES_MAX: usize = 960;
 pub fn check(root: &HostRoot, ports: &[Port]) -> Vec<Finding> {
     let mut cards: Vec<&Port> = ports.iter().filter(|port| !port.is_software).collect();
     cards.dedup_by_key(|port| &port.device);
-    let mut found: Vec<Finding> = cards.iter().filter_map(|card| check_iommu(root, card)).collect();
+    let mut findings: Vec<Finding> = cards.iter().filter_map(|card| check_iommu(root, card)).collect();
     if has_gpu(root) && !cards.is_empty() {
-        found.push(check_peer_memory(root));
-        found.push(check_acs(root));
+        findings.push(check_peer_memory(root));
+        findings.push(check_acs(root));
     }
-    found
+    findings
 }
 
 /// `type` of an IOMMU group (Documentation/ABI/testing/sysfs-kernel-iommu_groups): `identity` lets everything through as it is.

@@ -118,15 +118,15 @@ fn addresses(root: &HostRoot) -> Vec<IpAddr> {
     let routes = root.text("proc/net/fib_trie").unwrap_or_default();
     let lines: Vec<&str> = routes.lines().map(str::trim).collect();
     let is_local = |pair: &&[&str]| pair.get(1).is_some_and(|below| below.starts_with("/32 host LOCAL"));
-    let fourth =
+    let ipv4 =
         lines.windows(2).filter(is_local).filter_map(|pair| pair.first()?.strip_prefix("|-- ")?.parse().ok());
     let interfaces = root.text("proc/net/if_inet6").unwrap_or_default();
-    let sixth = interfaces.lines().filter_map(|line| {
+    let ipv6 = interfaces.lines().filter_map(|line| {
         let digits = u128::from_str_radix(line.split(' ').next()?, 16).ok()?;
         Some(IpAddr::V6(Ipv6Addr::from(digits)))
     });
-    let fourth: Vec<IpAddr> = fourth.collect();
-    if fourth.is_empty() { fourth } else { fourth.into_iter().chain(sixth).collect() }
+    let ipv4: Vec<IpAddr> = ipv4.collect();
+    if ipv4.is_empty() { ipv4 } else { ipv4.into_iter().chain(ipv6).collect() }
 }
 
 #[cfg(test)]

@@ -102,13 +102,13 @@ impl HostConfig {
                 Err(_) => return Ok(()),
             },
         };
-        let part: T = match config::read_process_config(&path, host) {
+        let process_config: T = match config::read_process_config(&path, host) {
             Err(error) if error.is::<RoleNotOnHost>() => return Ok(()),
-            part => part?,
+            process_config => process_config?,
         };
-        self.needs_rdma |= part.needs_rdma();
-        self.roles.push(Role { name: T::ROLE, ..part.role() });
-        self.cluster.get_or_insert_with(|| part.cluster().clone());
+        self.needs_rdma |= process_config.needs_rdma();
+        self.roles.push(Role { name: T::ROLE, ..process_config.role() });
+        self.cluster.get_or_insert_with(|| process_config.cluster().clone());
         Ok(())
     }
 
@@ -139,7 +139,7 @@ trait Requirements {
 
 /// Whether one of these places is nowhere without an RDMA device.
 fn requires_rdma_device(endpoints: &[String]) -> bool {
-    endpoints.iter().any(|place| place.starts_with("verbs:") || place.starts_with("auto:"))
+    endpoints.iter().any(|endpoint| endpoint.starts_with("verbs:") || endpoint.starts_with("auto:"))
 }
 
 fn disk(dir: &Path, capacity: Option<u64>) -> Disk {

@@ -12,11 +12,11 @@ const CLOCKSOURCE_DIR: &str = "sys/devices/system/clocksource/clocksource0";
 
 /// Both.
 pub fn check(root: &HostRoot, processes: &[Process]) -> Vec<Finding> {
-    let mut found = vec![check_version(root)];
-    found.extend(check_io_uring(root));
-    found.extend(check_clock_source(root));
-    found.push(check_time_service(root, processes));
-    found
+    let mut findings = vec![check_version(root)];
+    findings.extend(check_io_uring(root));
+    findings.extend(check_clock_source(root));
+    findings.push(check_time_service(root, processes));
+    findings
 }
 
 fn check_version(root: &HostRoot) -> Finding {
@@ -71,13 +71,13 @@ fn check_io_uring(root: &HostRoot) -> Option<Finding> {
 
 /// The others take a system call, or a microsecond of a slow bus, each time that somebody looks at the clock.
 fn check_clock_source(root: &HostRoot) -> Option<Finding> {
-    let now = root.text(format!("{CLOCKSOURCE_DIR}/current_clocksource"))?;
-    if !["hpet", "acpi_pm", "jiffies"].contains(&now.as_str()) {
-        return Some(Finding::ok(CLOCK, format!("the clock source is fast ({now})")));
+    let current = root.text(format!("{CLOCKSOURCE_DIR}/current_clocksource"))?;
+    if !["hpet", "acpi_pm", "jiffies"].contains(&current.as_str()) {
+        return Some(Finding::ok(CLOCK, format!("the clock source is fast ({current})")));
     }
-    let text = format!("the clock source is slow ({now}), and every request reads it many times");
-    let known = root.text(format!("{CLOCKSOURCE_DIR}/available_clocksource")).unwrap_or_default();
-    Some(match known.split(' ').find(|source| *source == "tsc") {
+    let text = format!("the clock source is slow ({current}), and every request reads it many times");
+    let available = root.text(format!("{CLOCKSOURCE_DIR}/available_clocksource")).unwrap_or_default();
+    Some(match available.split(' ').find(|source| *source == "tsc") {
         Some(_) => Finding::warning(CLOCK, text)
             .with_fix(format!("echo tsc > /{CLOCKSOURCE_DIR}/current_clocksource")),
         None => Finding::warning(
@@ -165,7 +165,7 @@ mod tests {
 
     #[test]
     fn io_uring_group_must_be_tenfour() {
-        let of_group = |group: &str| {
+        let with_group = |group: &str| {
             run_checks(&[
                 ("proc/sys/kernel/osrelease", "6.12.3"),
                 ("proc/sys/kernel/io_uring_disabled", "1"),
@@ -173,9 +173,9 @@ mod tests {
                 ("etc/group", "root:x:0:\ntenfour:x:998:\n"),
             ])
         };
-        assert_eq!(find_by_prefix(&of_group("998"), "io_uring is available").verdict, Severity::Well);
+        assert_eq!(find_by_prefix(&with_group("998"), "io_uring is available").verdict, Severity::Well);
         assert!(
-            find_by_prefix(&of_group("-1"), "nodes read sequentially").commands[0]
+            find_by_prefix(&with_group("-1"), "nodes read sequentially").commands[0]
                 .contains("io_uring_group=$(id -g tenfour)")
         );
     }

@@ -91,13 +91,13 @@ impl Sealer {
         for (byte, number) in nonce.iter_mut().rev().zip(self.next.to_le_bytes()) {
             *byte ^= number;
         }
-        let position = Aad::from(aad(self.next, is_last));
+        let associated_data = Aad::from(aad(self.next, is_last));
         self.next += 1;
         let unique = Nonce::assume_unique_for_key(nonce);
-        let (sealed, seal) = stored.split_at_mut(plain.len());
-        let (tag_out, nonce_out) = seal.split_at_mut(TAG_BYTES);
+        let (sealed, trailer) = stored.split_at_mut(plain.len());
+        let (tag_out, nonce_out) = trailer.split_at_mut(TAG_BYTES);
         nonce_out.copy_from_slice(&nonce);
-        let result = self.key.seal_out_of_place_scatter(unique, position, plain, sealed, &[], tag_out);
+        let result = self.key.seal_out_of_place_scatter(unique, associated_data, plain, sealed, &[], tag_out);
         result.expect("a package is within AES-GCM's length limit");
     }
 
@@ -137,18 +137,18 @@ impl Opener {
     }
 
     fn open_exact(&self, number: u32, package: &[u8], bytes: &mut [u8]) -> Result<(), DecryptError> {
-        let (sealed, seal) = package.split_at(bytes.len());
-        let (tag, nonce) = seal.split_at(TAG_BYTES);
-        let position = Aad::from(aad(number, number + 1 == self.packages));
+        let (sealed, trailer) = package.split_at(bytes.len());
+        let (tag, nonce) = trailer.split_at(TAG_BYTES);
+        let associated_data = Aad::from(aad(number, number + 1 == self.packages));
         let nonce = || Nonce::try_assume_unique_for_key(nonce).map_err(|_| DecryptError);
         if is_planted(Bug::AuthTagIgnored) {
             // What encrypts also decrypts; it only looks at no tag.
             let ignored = &mut [0; TAG_BYTES];
             let decrypted =
-                self.key.seal_out_of_place_scatter(nonce()?, position, sealed, bytes, &[], ignored);
+                self.key.seal_out_of_place_scatter(nonce()?, associated_data, sealed, bytes, &[], ignored);
             return decrypted.map_err(|_| DecryptError);
         }
-        self.key.open_separate_gather(nonce()?, position, sealed, tag, bytes).map_err(|_| DecryptError)
+        self.key.open_separate_gather(nonce()?, associated_data, sealed, tag, bytes).map_err(|_| DecryptError)
     }
 }
 
@@ -171,9 +171,9 @@ impl DataKey {
 #[allow(clippy::expect_used)] // The lengths are constants.
 fn derive(key: &DataKey, stripe: StripeId, offset: u32) -> LessSafeKey {
     let id = if is_planted(Bug::StripeNotAuthenticated) { [0; _] } else { stripe.to_bytes() };
-    let aad = [&id[..], &offset.to_be_bytes()];
+    let info = [&id[..], &offset.to_be_bytes()];
     let secret = Salt::new(HKDF_SHA256, CONTEXT).extract(key.bytes());
-    let derived = secret.expand(&aad, &AES_256_GCM).expect("the key length is within HKDF's output limit");
+    let derived = secret.expand(&info, &AES_256_GCM).expect("the key length is within HKDF's output limit");
     LessSafeKey::new(UnboundKey::from(derived))
 }
 
@@ -206,13 +206,16 @@ mod tests {
         bytes: usize,
     ) -> Result<Vec<u8>, DecryptError> {
         let opener = key.opener(&Extent { stripe: STRIPE, offset: OFFSET, bytes: bytes as u32 });
-        let PackageRange { first, stored: aad, skipped } = covering_packages(range.clone(), bytes);
+        let PackageRange { first, stored: buffer, skipped } = covering_packages(range.clone(), bytes);
         let mut plain = Vec::new();
-        for (number, package) in (first..).zip(stored[aad].chunks(PACKAGE_BYTES)) {
-            let mut aad = vec![0; PLAIN_BYTES];
-            let opened = opener.open(number, package, &mut aad);
-            assert!(opened.is_ok() || aad.iter().all(|byte| *byte == 0), "what does not open is not shown");
-            plain.extend_from_slice(&aad[..opened?]);
+        for (number, package) in (first..).zip(stored[buffer].chunks(PACKAGE_BYTES)) {
+            let mut buffer = vec![0; PLAIN_BYTES];
+            let opened = opener.open(number, package, &mut buffer);
+            assert!(
+                opened.is_ok() || buffer.iter().all(|byte| *byte == 0),
+                "what does not open is not shown"
+            );
+            plain.extend_from_slice(&buffer[..opened?]);
         }
         assert!(plain.len() < range.len() + 2 * PLAIN_BYTES, "no package more than it takes");
         Ok(plain[skipped..skipped + range.len()].to_vec())

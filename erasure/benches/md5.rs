@@ -70,7 +70,7 @@ fn main() {
             }
             let medians: Vec<f64> = metrics.into_iter().map(median).collect();
             print!("{count:<8}{residency:>8}{:>12.2}{:>12.2}", medians[0], medians[1]);
-            medians[2..].iter().for_each(|figure| print!("{figure:>8.2} ({:>4.1}x)", figure / medians[0]));
+            medians[2..].iter().for_each(|rate| print!("{rate:>8.2} ({:>4.1}x)", rate / medians[0]));
             println!();
         }
     }

@@ -122,9 +122,9 @@ fn run(codec: &dyn Codec, case: &Case, stripe: &[Vec<u8>; 14]) -> Result<Vec<Vec
     let mut buffers: Vec<Vec<u8>> = case.requested.iter().map(new_buffer).collect();
     let mut rebuild: Vec<(usize, &mut [u8])> = Vec::new();
     for (index, buffer) in case.requested.iter().zip(&mut buffers) {
-        let (_, place) = buffer.split_at_mut(case.output_skew);
-        let (place, _) = place.split_at_mut(case.shard_len(*index));
-        rebuild.push((*index, place));
+        let (_, output) = buffer.split_at_mut(case.output_skew);
+        let (output, _) = output.split_at_mut(case.shard_len(*index));
+        rebuild.push((*index, output));
     }
     let result = codec.reconstruct(&present, &mut rebuild);
     let mut rebuilt = Vec::new();

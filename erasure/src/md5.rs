@@ -63,8 +63,8 @@ impl Md5 {
         padding[padding_bytes..padding_bytes + 8].copy_from_slice(&bits.to_le_bytes());
         self.update(&padding[..padding_bytes + 8]);
         let mut digest = [0; 16];
-        for (place, word) in digest.chunks_exact_mut(4).zip(self.chain) {
-            place.copy_from_slice(&word.to_le_bytes());
+        for (chunk, word) in digest.chunks_exact_mut(4).zip(self.chain) {
+            chunk.copy_from_slice(&word.to_le_bytes());
         }
         digest
     }
@@ -120,8 +120,8 @@ impl Md5Lanes {
     /// The fastest of this machine that does what one stream does.
     #[must_use]
     pub fn best() -> Self {
-        let right = Self::all().into_iter().find(Self::passes_self_test);
-        right.unwrap_or_else(|| Self { kernel: Box::new(kernel::Portable4) })
+        let verified = Self::all().into_iter().find(Self::passes_self_test);
+        verified.unwrap_or_else(|| Self { kernel: Box::new(kernel::Portable4) })
     }
 
     /// Looked at where it runs, since a kernel may meet its processor there for the first time, and a wrong one would refuse what
@@ -230,15 +230,15 @@ mod tests {
 
     #[test]
     fn rfc_1321_test_suite() {
-        let of = |text: &str| {
+        let md5_hex = |text: &str| {
             let mut md5 = Md5::new();
             md5.update(text.as_bytes());
             md5.finish().iter().map(|byte| format!("{byte:02x}")).collect::<String>()
         };
-        assert_eq!(of(""), "d41d8cd98f00b204e9800998ecf8427e");
-        assert_eq!(of("abc"), "900150983cd24fb0d6963f7d28e17f72");
-        assert_eq!(of("abcdefghijklmnopqrstuvwxyz"), "c3fcd3d76192e4007dfb496cca67e13b");
-        assert_eq!(of(&"1234567890".repeat(8)), "57edf4a22be3c955ac49da2e2107b67a");
+        assert_eq!(md5_hex(""), "d41d8cd98f00b204e9800998ecf8427e");
+        assert_eq!(md5_hex("abc"), "900150983cd24fb0d6963f7d28e17f72");
+        assert_eq!(md5_hex("abcdefghijklmnopqrstuvwxyz"), "c3fcd3d76192e4007dfb496cca67e13b");
+        assert_eq!(md5_hex(&"1234567890".repeat(8)), "57edf4a22be3c955ac49da2e2107b67a");
     }
 
     #[test]

@@ -64,16 +64,16 @@ impl Plan {
             std::array::from_fn(|row| present[DATA_SHARDS + row].unwrap_or(any));
         // A wanted parity's filling may itself be that of another wanted parity, and so on.
         for _ in 0..PARITY_SHARDS {
-            for (place, want) in requested.iter().enumerate() {
+            for (position, want) in requested.iter().enumerate() {
                 if let Some(row) = want.checked_sub(DATA_SHARDS) {
-                    stored[row] = stored[place];
+                    stored[row] = stored[position];
                 }
             }
         }
         let mut data: [&[u8]; DATA_SHARDS] = std::array::from_fn(|shard| present[shard].unwrap_or(any));
-        for (place, want) in requested.iter().enumerate() {
+        for (position, want) in requested.iter().enumerate() {
             if let Some(slot) = data.get_mut(*want) {
-                *slot = stored[place];
+                *slot = stored[position];
             }
         }
         (data, stored)
@@ -127,14 +127,14 @@ impl Plan {
         let [w, x, y, z] = output_indexes.map(|place| requested[place] ^ 1);
         let sources = [first_a + 1, first_b + 1, first_c + 1, first_a, first_b, first_c, w, x, y, z];
         let rows = output_indexes.map(|place| {
-            let of = |shard: usize| {
+            let coefficient_of = |shard: usize| {
                 self.sources
                     .iter()
                     .position(|source| *source == shard)
                     .map_or(0, |slot| self.rows[place][slot])
             };
-            let [a, b, c] = [first_a, first_b, first_c].map(of);
-            [a, b, c, a ^ of(first_a + 1), b ^ of(first_b + 1)]
+            let [a, b, c] = [first_a, first_b, first_c].map(coefficient_of);
+            [a, b, c, a ^ coefficient_of(first_a + 1), b ^ coefficient_of(first_b + 1)]
         });
         let third = decompose(weights(a), weights(b), weights(if collinear { lost[0] } else { c }));
         Some(Partners { sources, places: output_indexes, on_a_line: collinear, third, rows })

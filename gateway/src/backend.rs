@@ -56,49 +56,49 @@ impl Backend for Gateway {
         Ok(self.metadata().refresh_config().await?)
     }
 
-    async fn admit_completion(&self, who: &dyn Authorise, key: &ObjectKey) -> Result<(), WriteError> {
+    async fn admit_completion(&self, authoriser: &dyn Authorise, key: &ObjectKey) -> Result<(), WriteError> {
         let (headers, precondition) = Default::default();
-        self.admit(who, &Destination::Object { key: key.clone(), headers, precondition }, 0).await
+        self.admit(authoriser, &Destination::Object { key: key.clone(), headers, precondition }, 0).await
     }
 
-    async fn wait_for_time(&self, who: &dyn Authorise, key: &ObjectKey, at_ms: u64) -> bool {
+    async fn wait_for_time(&self, authoriser: &dyn Authorise, key: &ObjectKey, at_ms: u64) -> bool {
         let metadata = self.metadata();
-        let Ok(bucket) = who.check(&metadata.config()) else { return false };
+        let Ok(bucket) = authoriser.check(&metadata.config()) else { return false };
         metadata.wait_for_time(metadata.group_of(bucket.id, key), at_ms).await
     }
 
     async fn try_update(
         &self,
-        who: &dyn Authorise,
+        authoriser: &dyn Authorise,
         to: Destination,
         source: &mut dyn Source,
     ) -> Result<Stored, WriteError> {
-        self.admit(who, &to, source.size()).await?;
-        Gateway::try_update(self, who, to, source).await
+        self.admit(authoriser, &to, source.size()).await?;
+        Gateway::try_update(self, authoriser, to, source).await
     }
 
     async fn get(
         &self,
-        who: &dyn Authorise,
+        authoriser: &dyn Authorise,
         key: &ObjectKey,
         version: Option<VersionRef>,
         requested: ReadRange,
     ) -> Result<OpenObject, ReadError> {
-        self.get_version(who, key, version, requested).await.map(OpenObject::boxed)
+        self.get_version(authoriser, key, version, requested).await.map(OpenObject::boxed)
     }
 
     async fn commit(
         &self,
-        who: &dyn Authorise,
+        authoriser: &dyn Authorise,
         key: &ObjectKey,
         command: &MakeCommand<'_>,
     ) -> Result<IndexDone, OpError> {
-        Ok(Gateway::commit(self, who, key, command).await?)
+        Ok(Gateway::commit(self, authoriser, key, command).await?)
     }
 
     async fn query(
         &self,
-        who: &dyn Authorise,
+        authoriser: &dyn Authorise,
         group: IndexGroup<'_>,
         query: &MakeQuery<'_>,
     ) -> Result<IndexResponse, OpError> {
@@ -109,7 +109,7 @@ impl Backend for Gateway {
             };
             (group, query(bucket))
         };
-        Ok(self.index_query(who, make_query).await?)
+        Ok(self.index_query(authoriser, make_query).await?)
     }
 
     async fn list(&self, request: ListRequest) -> Result<(ConfigVersion, ListPage), OpError> {

@@ -99,8 +99,8 @@ impl Cache {
     /// The bytes of `wanted`, a part of `extent`, when either is here.
     pub(crate) fn get(&self, extent: StripeRange, requested: StripeRange) -> Option<Bytes> {
         let table = self.table.as_ref()?;
-        let found = [extent, requested].into_iter().take(if extent == requested { 1 } else { 2 });
-        for range in found {
+        let candidates = [extent, requested].into_iter().take(if extent == requested { 1 } else { 2 });
+        for range in candidates {
             let Some(entry) = table.get(&range) else { continue };
             let within = (requested.first - range.first) as usize..(requested.end - range.first) as usize;
             if entry.is_intact(&within) {
@@ -133,17 +133,18 @@ impl Cache {
     /// A copy of its own, when there is room; what went wrong while it was copied is found out.
     fn copy(&self, bytes: usize, parts: &[Bytes]) -> Option<Entry> {
         let weight = (bytes + ENTRY_BYTES) as u64;
-        let held = MemoryCharge { bytes: self.used_bytes.clone(), weight };
-        let held_before = self.used_bytes.fetch_add(weight, Ordering::Relaxed);
-        if held_before + weight > self.capacity_bytes {
+        let charge = MemoryCharge { bytes: self.used_bytes.clone(), weight };
+        let used_before = self.used_bytes.fetch_add(weight, Ordering::Relaxed);
+        if used_before + weight > self.capacity_bytes {
             return None;
         }
         let mut copy = Vec::with_capacity(bytes);
         parts.iter().for_each(|part| copy.extend_from_slice(part));
         let checksums = block_sums(&copy);
-        let read = parts.iter().fold(0, |whole, part| crc64_combine(whole, crc64(part), part.len() as u64));
-        let is_same = copy.len() == bytes && crc64_of_blocks(&checksums, bytes) == Some(read);
-        let bytes = Bytes::from_owner(TrackedBuffer { bytes: copy, _charge: held });
+        let source_crc =
+            parts.iter().fold(0, |whole, part| crc64_combine(whole, crc64(part), part.len() as u64));
+        let is_same = copy.len() == bytes && crc64_of_blocks(&checksums, bytes) == Some(source_crc);
+        let bytes = Bytes::from_owner(TrackedBuffer { bytes: copy, _charge: charge });
         is_same.then(|| Entry { bytes, checksums: checksums.as_ref().into() })
     }
 }

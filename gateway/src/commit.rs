@@ -127,16 +127,16 @@ impl Gateway {
             let command = command(&authorised.bucket, id);
             let group = self.metadata().group_of(authorised.bucket.id, key);
             let envelope = Envelope { id, config: authorised.config, command };
-            let place = (authorised.bucket.id, key.clone());
-            let sent = PendingCommand { gateway: self.clone(), group, object: place, ticket, stripes };
-            match sent.execute(envelope).await {
+            let object = (authorised.bucket.id, key.clone());
+            let pending = PendingCommand { gateway: self.clone(), group, object, ticket, stripes };
+            match pending.execute(envelope).await {
                 (Ok(done), _) => return Ok((id, done)),
-                (Err(CommitError::Rejected(IndexRejection::StaleConfig { current })), open) => {
-                    stripes = open;
+                (Err(CommitError::Rejected(IndexRejection::StaleConfig { current })), returned_stripes) => {
+                    stripes = returned_stripes;
                     authorised = self.authorise_again(authoriser, current).await?;
                 }
-                (Err(CommitError::Rejected(IndexRejection::QuotaExceeded(more))), open) => {
-                    stripes = open;
+                (Err(CommitError::Rejected(IndexRejection::QuotaExceeded(more))), returned_stripes) => {
+                    stripes = returned_stripes;
                     self.rebalance_quota(&authorised.bucket, group, more).await?;
                 }
                 (Err(error), _) => return Err(error),
@@ -170,8 +170,8 @@ impl Gateway {
         let mut authorised = self.authorise(authoriser).await?;
         for _ in 0..ROUNDS_MAX {
             let (group, request) = query(&authorised.bucket);
-            let asking = self.single_flight.query(&self.lease(), group, request).await;
-            let (response, ticket) = asking.map_err(unreachable)?;
+            let result = self.single_flight.query(&self.lease(), group, request).await;
+            let (response, ticket) = result.map_err(unreachable)?;
             if response.config <= authorised.config || is_planted(Bug::StalePermissions) {
                 return Ok((authorised, response, ticket));
             }

@@ -49,13 +49,13 @@ fn parse(text: &str) -> Failpoint {
 
 /// Whether the process is to end at this point.
 pub fn is_armed(name: &str) -> bool {
-    configured().is_some_and(|stop| stop.name == name)
+    configured().is_some_and(|failpoint| failpoint.name == name)
 }
 
 /// Ends the process when this is where, and the time at which, it is to end.
 pub fn reached(name: &str) {
-    let Some(stop) = configured().filter(|stop| stop.name == name) else { return };
-    if stop.times_left.fetch_sub(1, Ordering::Relaxed) == 1 {
+    let Some(failpoint) = configured().filter(|failpoint| failpoint.name == name) else { return };
+    if failpoint.times_left.fetch_sub(1, Ordering::Relaxed) == 1 {
         tracing::warn!(name, "TENFOUR_STOP_AT: failpoint reached; exiting");
         std::process::abort();
     }

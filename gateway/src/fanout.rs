@@ -245,8 +245,8 @@ impl<'a> Fanout<'a> {
                 map_refresh = Some(Box::pin(self.shared.newer_map(self.map.epoch)));
             }
             // One wake for all the first answers; later, for each.
-            let open = self.attempts.iter().filter(|attempt| !attempt.finished).count();
-            let at_least = if self.attempts.len() > TOTAL_SHARDS { 1 } else { open };
+            let outstanding = self.attempts.iter().filter(|attempt| !attempt.finished).count();
+            let at_least = if self.attempts.len() > TOTAL_SHARDS { 1 } else { outstanding };
             tokio::select! {
                 biased;
                 responses = inbox.take(at_least) => responses.into_iter().for_each(|response| self.handle_response(response)),
@@ -314,10 +314,10 @@ impl<'a> Fanout<'a> {
     /// The first durable answer is named, unless it narrows the stripe's spread and the shard's own target is only late: then
     /// that one has [`HOME_GRACE`] to answer, since a stripe with two shards on a node survives the loss of fewer nodes.
     fn record_stored(&mut self, index: ShardIndex, target: TargetId, stored: Stored) {
-        let waits = self.reduces_spread(index, target) && self.is_home_pending(index);
-        let slots = if waits { &mut self.standby } else { &mut self.durable };
-        if let Some(place @ None) = slots.get_mut(index.get()) {
-            *place = Some((target, stored));
+        let is_standby = self.reduces_spread(index, target) && self.is_home_pending(index);
+        let slots = if is_standby { &mut self.standby } else { &mut self.durable };
+        if let Some(slot @ None) = slots.get_mut(index.get()) {
+            *slot = Some((target, stored));
         }
     }
 
@@ -327,9 +327,9 @@ impl<'a> Fanout<'a> {
             if self.is_open(index)
                 && !self.is_home_pending(index)
                 && let Some(standby) = self.standby.get_mut(index.get()).and_then(Option::take)
-                && let Some(place) = self.durable.get_mut(index.get())
+                && let Some(slot) = self.durable.get_mut(index.get())
             {
-                *place = Some(standby);
+                *slot = Some(standby);
             }
         }
     }
@@ -408,11 +408,11 @@ impl<'a> Fanout<'a> {
             return;
         }
         let copied = self.stripe.copy_for(index, target, self.map.epoch, spare.bytes());
-        if let Some((lent, record)) = copied.and_then(|bytes| spare.share(bytes)) {
+        if let Some((guard, record)) = copied.and_then(|bytes| spare.share(bytes)) {
             if self.placement.home[index.get()] != target {
                 count(&self.shared.counters.substitutes);
             }
-            self.post(index, target, credit, record, Some(lent));
+            self.post(index, target, credit, record, Some(guard));
         }
     }
 

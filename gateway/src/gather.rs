@@ -288,10 +288,10 @@ impl Gather {
         let tag = self.fetches.len();
         self.shared.counters.traffic.record_fetch(link.provider(), range.len());
         let epoch = self.map.epoch;
-        let (since, responded) = (Instant::now(), false);
-        self.fetches.push(Fetch { index, target, range: range.clone(), epoch, since, completed: responded });
-        let by = (epoch, self.shared.metadata.level());
-        let sent = link.fetch(self.shard_at(index, target), by, range, buffer, &self.inbox, tag);
+        let (since, completed) = (Instant::now(), false);
+        self.fetches.push(Fetch { index, target, range: range.clone(), epoch, since, completed });
+        let epoch_and_level = (epoch, self.shared.metadata.level());
+        let sent = link.fetch(self.shard_at(index, target), epoch_and_level, range, buffer, &self.inbox, tag);
         // Where nothing was asked no answer comes.
         sent.inspect_err(|_| self.fetches.truncate(tag))
     }
@@ -339,22 +339,22 @@ impl Gather {
                 let holder = trace::ShardLocation { node: self.map.node_of(target), target, index };
                 (holder, result.as_ref().err().map(ToString::to_string))
             });
-            let checked = match result {
+            let verified = match result {
                 Ok((grant, table)) => {
-                    let checked = self.verify(index, &range, grant, &table).await;
-                    if let (Err(_), Some(node)) = (&checked, self.map.node_of(target)) {
+                    let verified = self.verify(index, &range, grant, &table).await;
+                    if let (Err(_), Some(node)) = (&verified, self.map.node_of(target)) {
                         self.shared.nodes.recheck(node, self.shard_at(index, target));
                     }
-                    checked
+                    verified
                 }
                 Err(failure) => Err(failure),
             };
-            if matches!(checked, Err(NodeError::Rejected(ShardError::StaleEpoch))) {
+            if matches!(verified, Err(NodeError::Rejected(ShardError::StaleEpoch))) {
                 self.refresh_map(epoch).await;
             }
             let shard = &mut self.shards[index.get()];
             shard.in_flight = None;
-            match checked {
+            match verified {
                 Ok(bytes) => {
                     shard.held.push(range.clone());
                     shard.late = false;

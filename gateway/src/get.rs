@@ -181,7 +181,7 @@ impl Sink for ObjectReader {
             if let Some(bytes) = self.buffered.ready.pop_front() {
                 return Some(Ok(self.deliver(bytes)));
             }
-            let done = match self.buffered.packages.pop_front() {
+            let result = match self.buffered.packages.pop_front() {
                 Some(packages) => self.decrypt(packages).map(Some),
                 None => match self.advance().await {
                     Ok(true) => continue,
@@ -189,10 +189,10 @@ impl Sink for ObjectReader {
                     Err(error) => Err(error),
                 },
             };
-            if done.is_err() {
+            if result.is_err() {
                 (self.position, self.buffered) = (self.end, ReadBuffer::default());
             }
-            return done.transpose();
+            return result.transpose();
         }
     }
 
@@ -252,17 +252,17 @@ impl ObjectReader {
         } else {
             1
         };
-        let opened =
+        let plaintext =
             packages.decrypt(&self.key_state, batch_size, &shared.memory.decrypted).inspect_err(|error| {
                 count(&shared.counters.damaged_packages);
                 tracing::error!(%error, key = %self.object.key, "failed to decrypt an object");
             })?;
-        shared.counters.decrypted_bytes.fetch_add(opened.len() as u64, Ordering::Relaxed);
+        shared.counters.decrypted_bytes.fetch_add(plaintext.len() as u64, Ordering::Relaxed);
         if !packages.is_empty() {
             self.buffered.packages.push_front(packages);
         }
-        self.consume(opened.len());
-        Ok(shared.memory.lend(&opened).unwrap_or(opened))
+        self.consume(plaintext.len());
+        Ok(shared.memory.lend(&plaintext).unwrap_or(plaintext))
     }
 
     /// So many bytes more leave. What is left is there when the client comes back, unless others need the memory.
@@ -311,9 +311,10 @@ impl ObjectReader {
         let bytes = if step.packages.is_some() { stored_bytes(bytes as usize) as u32 } else { bytes };
         let requested = &step.stored;
         let digest = *segment.row.digests.last()?;
-        let place = |first, end| cache::StripeRange { stripe, digest, first, end };
-        self.is_cacheable
-            .then(|| (place(offset, offset + bytes), place(requested.start as u32, requested.end as u32)))
+        let cache_range = |first, end| cache::StripeRange { stripe, digest, first, end };
+        self.is_cacheable.then(|| {
+            (cache_range(offset, offset + bytes), cache_range(requested.start as u32, requested.end as u32))
+        })
     }
 
     /// What is to be read next, of a segment that holds `position`.
@@ -343,14 +344,14 @@ impl ObjectReader {
             return Ok(false);
         }
         // Else they were in the cache.
-        if let Some(ahead) = self.buffered.prefetch.as_mut() {
-            let gathering = self.gateway.shared.counters.gather.measure(ahead.gather.finish());
+        if let Some(prefetch) = self.buffered.prefetch.as_mut() {
+            let gathering = self.gateway.shared.counters.gather.measure(prefetch.gather.finish());
             let gathered = trace::timed("read stripe", gathering).await;
-            let ahead = self.buffered.prefetch.take();
+            let prefetch = self.buffered.prefetch.take();
             let gathered = gathered?;
-            if let Some(Prefetch { step, cache_range: place, .. }) = ahead {
-                if let Some(place) = place {
-                    self.gateway.shared.cache.offer(place, &gathered);
+            if let Some(Prefetch { step, cache_range, .. }) = prefetch {
+                if let Some(cache_range) = cache_range {
+                    self.gateway.shared.cache.offer(cache_range, &gathered);
                 }
                 self.buffered.add(&step, gathered);
             }
@@ -379,12 +380,12 @@ impl ObjectReader {
             return Ok(true);
         }
         let step = self.next_step(&segment);
-        let place = self.cache_ranges(&segment, &step).map(|(_, requested)| requested);
+        let cache_range = self.cache_ranges(&segment, &step).map(|(_, requested)| requested);
         let Gateway { shared, single_flight, .. } = &self.gateway;
         match single_flight.read(shared, &segment.row, step.stored.clone(), wait).await? {
             Some(gather) => {
                 self.position += step.bytes as u64;
-                self.buffered.prefetch = Some(Prefetch { gather, step, cache_range: place });
+                self.buffered.prefetch = Some(Prefetch { gather, step, cache_range });
                 self.max_step_bytes = (self.max_step_bytes * 2).min(STRIPE_DATA_BYTES_MAX);
                 Ok(true)
             }

@@ -82,7 +82,7 @@ impl Memory {
             return Ok(buffers);
         }
         let waiting = async {
-            let _turn = self.turnstile.lock().await;
+            let _guard = self.turnstile.lock().await;
             self.reclaim(lengths.iter().sum());
             let mut buffers = Vec::with_capacity(lengths.len());
             for length in lengths {
@@ -211,8 +211,8 @@ impl<'a> Spare<'a> {
     pub(crate) fn share(mut self, bytes: usize) -> Option<(SpareGuard<'a>, Frozen)> {
         let whole = self.buffer.take()?.freeze();
         let record = whole.slice(0..bytes);
-        let lent = SpareGuard { owner: self.owner, buffer: Some(whole) };
-        Some((lent, record?))
+        let guard = SpareGuard { owner: self.owner, buffer: Some(whole) };
+        Some((guard, record?))
     }
 }
 

@@ -92,7 +92,7 @@ type PendingByGroup = BTreeMap<MetaGroupId, Vec<PendingObject>>;
 
 struct PendingObject {
     small: SmallObject,
-    placed: oneshot::Sender<Result<PackedObject, WriteError>>,
+    result_sender: oneshot::Sender<Result<PackedObject, WriteError>>,
     trace: Option<Arc<Trace>>,
 }
 
@@ -152,9 +152,9 @@ impl Packer {
 
     /// Makes a small object's bytes durable, in a stripe of its metadata group.
     pub(crate) fn write(self: &Arc<Self>, group: MetaGroupId, small: SmallObject) -> PackHandle {
-        let (waiting, placing) = pending_pair(small);
+        let (waiting, handle) = pending_pair(small);
         self.push(group, vec![waiting]);
-        placing
+        handle
     }
 
     /// The same of several, all in one stripe.
@@ -163,9 +163,9 @@ impl Packer {
         group: MetaGroupId,
         objects: Vec<SmallObject>,
     ) -> Vec<PackHandle> {
-        let (waiting, placing) = objects.into_iter().map(pending_pair).unzip();
+        let (waiting, handle) = objects.into_iter().map(pending_pair).unzip();
         self.push(group, waiting);
-        placing
+        handle
     }
 
     fn push(self: &Arc<Self>, group: MetaGroupId, waiting: Vec<PendingObject>) {
@@ -173,9 +173,9 @@ impl Packer {
         let objects = state.pending.entry(group).or_default();
         objects.extend(waiting);
         if is_full(objects.iter().map(|waiting| waiting.small.bytes.len())) {
-            let left = state.take_batch(self);
+            let ready = state.take_batch(self);
             drop(state);
-            tokio::spawn(write_batch(left));
+            tokio::spawn(write_batch(ready));
         } else if !state.flush_scheduled {
             state.flush_scheduled = true;
             drop(state);
@@ -189,19 +189,19 @@ impl Packer {
     fn try_take_batch(self: &Arc<Self>) -> Result<Option<ReadyBatch>, Instant> {
         let mut state = self.state.lock();
         // Who has hung up takes no place.
-        state.pending.values_mut().for_each(|load| load.retain(|waiting| !waiting.placed.is_closed()));
-        let waits = objects(&state.pending) > 0;
-        if waits && let Some(until) = state.wait_until() {
+        state.pending.values_mut().for_each(|load| load.retain(|waiting| !waiting.result_sender.is_closed()));
+        let has_pending = objects(&state.pending) > 0;
+        if has_pending && let Some(until) = state.wait_until() {
             return Err(until);
         }
         state.flush_scheduled = false;
-        Ok(waits.then(|| state.take_batch(self)))
+        Ok(has_pending.then(|| state.take_batch(self)))
     }
 }
 
 fn pending_pair(small: SmallObject) -> (PendingObject, PackHandle) {
-    let (placed, response) = oneshot::channel();
-    (PendingObject { small, placed, trace: trace::current() }, PackHandle(response))
+    let (result_sender, response) = oneshot::channel();
+    (PendingObject { small, result_sender, trace: trace::current() }, PackHandle(response))
 }
 
 /// Those who leave together, none of them left behind: so nobody is passed over.
@@ -213,10 +213,10 @@ impl State {
     }
 
     fn take_batch(&mut self, packer: &Arc<Packer>) -> ReadyBatch {
-        let (pending, left) = (std::mem::take(&mut self.pending), Instant::now());
-        let number = self.timer.start_batch(left);
+        let (pending, now) = (std::mem::take(&mut self.pending), Instant::now());
+        let number = self.timer.start_batch(now);
         (
-            Arc::new(Batch { packer: packer.clone(), number, started: left, objects: objects(&pending) }),
+            Arc::new(Batch { packer: packer.clone(), number, started: now, objects: objects(&pending) }),
             pending,
         )
     }
@@ -236,17 +236,17 @@ pub(crate) fn is_full(lengths: impl Iterator<Item = usize> + Clone) -> bool {
 async fn flush_when_due(packer: Arc<Packer>) {
     // Who comes in the same moment goes along.
     tokio::task::yield_now().await;
-    let left = loop {
+    let ready = loop {
         match packer.try_take_batch() {
-            Ok(left) => break left,
+            Ok(ready) => break ready,
             Err(until) => tokio::select! {
                 () = packer.changed.notified() => {}
                 () = sleep_until(until) => {}
             },
         }
     };
-    if let Some(left) = left {
-        write_batch(left).await;
+    if let Some(ready) = ready {
+        write_batch(ready).await;
     }
 }
 
@@ -288,27 +288,27 @@ impl Drop for Batch {
 async fn write_stripe(batch: &Arc<Batch>, group: MetaGroupId, objects: Vec<PendingObject>) {
     let shared = &*batch.packer.shared;
     let ticket = shared.lease.load().stripe(group);
-    let (small, placed): (Vec<_>, Vec<_>) =
-        objects.into_iter().map(|waiting| (waiting.small, waiting.placed)).unzip();
+    let (small, result_sender): (Vec<_>, Vec<_>) =
+        objects.into_iter().map(|waiting| (waiting.small, waiting.result_sender)).unzip();
     let lengths: Vec<usize> = small.iter().map(|small| small.bytes.len()).collect();
     match make_durable(shared, ticket.id(), small).await {
         Ok((layout, stripe)) => {
             let transports = stripe.transports();
             let row = stripe.into_row();
-            if placed.len() > 1 {
+            if result_sender.len() > 1 {
                 count(&shared.counters.shared_stripes);
-                shared.counters.packed_objects.fetch_add(placed.len() as u64, Ordering::Relaxed);
+                shared.counters.packed_objects.fetch_add(result_sender.len() as u64, Ordering::Relaxed);
             }
-            for ((placed, place), bytes) in placed.into_iter().zip(layout.ranges).zip(lengths) {
-                let extent = Extent { stripe: row.id, offset: place.start as u32, bytes: bytes as u32 };
+            for ((result_sender, range), bytes) in result_sender.into_iter().zip(layout.ranges).zip(lengths) {
+                let extent = Extent { stripe: row.id, offset: range.start as u32, bytes: bytes as u32 };
                 let (ticket, row, batch) = (ticket.share(), row.clone(), batch.clone());
                 let object = PackedObject { ticket, row, extent, transports, batch };
                 // Who has hung up leaves garbage in the stripe.
-                let _ = placed.send(Ok(object));
+                let _ = result_sender.send(Ok(object));
             }
         }
-        Err(error) => placed.into_iter().for_each(|placed| {
-            let _ = placed.send(Err(error.clone()));
+        Err(error) => result_sender.into_iter().for_each(|result_sender| {
+            let _ = result_sender.send(Err(error.clone()));
         }),
     }
 }
@@ -320,21 +320,21 @@ fn fill(
     (id, layout): (StripeId, &Layout),
     objects: &[SmallObject],
 ) -> Option<StripeBuilder> {
-    let mut filling = StripeBuilder::new(memory, layout.geometry)?;
+    let mut builder = StripeBuilder::new(memory, layout.geometry)?;
     let mut in_order: Vec<_> = layout.ranges.iter().zip(objects).collect();
-    in_order.sort_unstable_by_key(|(place, _)| place.start);
-    for (place, small) in in_order {
-        filling.skip_to(place.start);
+    in_order.sort_unstable_by_key(|(range, _)| range.start);
+    for (range, small) in in_order {
+        builder.skip_to(range.start);
         match &small.key {
-            None => filling.put(&small.bytes),
+            None => builder.put(&small.bytes),
             Some(key) => {
                 shared.counters.encrypted_bytes.fetch_add(small.bytes.len() as u64, Ordering::Relaxed);
-                filling.put(&key.sealer(id, place.start as u32).seal_all(&small.bytes));
+                builder.put(&key.sealer(id, range.start as u32).seal_all(&small.bytes));
             }
         }
     }
-    filling.skip_to(layout.geometry.data_bytes);
-    Some(filling)
+    builder.skip_to(layout.geometry.data_bytes);
+    Some(builder)
 }
 
 async fn make_durable(
@@ -350,10 +350,10 @@ async fn make_durable(
         WriteError::Overloaded
     })?;
     failpoints::reached(failpoints::LEASED);
-    let filling = fill(shared, memory, (id, &layout), &objects).ok_or_else(too_large)?;
+    let builder = fill(shared, memory, (id, &layout), &objects).ok_or_else(too_large)?;
     // They lie in the stripe: there is room for others.
     drop(objects);
-    let encoding = shared.counters.encode.measure(filling.encode_yielding(id, &*shared.codec));
+    let encoding = shared.counters.encode.measure(builder.encode_yielding(id, &*shared.codec));
     let encoded = encoding.await.map_err(FanoutError::from)?;
     failpoints::reached(failpoints::ENCODED);
     let stripe = fan_out(shared, encoded, |_| {}).await?;

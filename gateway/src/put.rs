@@ -95,12 +95,12 @@ impl Gateway {
         let mut etag = shared.etags.begin(source.size(), EtagOptions::for_source(source));
         let mut writing = FuturesUnordered::new();
         let mut written = WrittenStripes::default();
-        let mut rest = StripePlanner::new(source.size(), key.is_some());
+        let mut planner = StripePlanner::new(source.size(), key.is_some());
         for number in 0.. {
             // Who sends nothing holds no memory.
             while_writing(&mut writing, &mut written, trace::timed("receive", source.ready())).await??;
-            rest.shrink_to(source.size());
-            let Some(geometry) = rest.next_stripe(&shared.memory) else { break };
+            planner.shrink_to(source.size());
+            let Some(geometry) = planner.next_stripe(&shared.memory) else { break };
             // 1. A stripe id from the lease, and memory for one stripe. A crash leaves an id that nobody uses: it is below the
             //    watermark once this lease is fenced.
             let ticket = lease.stripe(group);
@@ -110,17 +110,17 @@ impl Gateway {
 
             // 2. Fill it, straight from the source into registered memory or through the cipher, while earlier stripes are written. A
             //    crash leaves nothing of this stripe, and shards of earlier ones: garbage, since no manifest names them.
-            let filling = async {
+            let builder = async {
                 match &key {
-                    None => rest.fill(&shared.memory, memory, geometry, source).await,
+                    None => planner.fill(&shared.memory, memory, geometry, source).await,
                     Some(key) => {
                         let memory = (memory, geometry);
-                        rest.fill_encrypted(shared, memory, source, key.sealer(id, 0), &mut etag).await
+                        planner.fill_encrypted(shared, memory, source, key.sealer(id, 0), &mut etag).await
                     }
                 }
             };
-            let filling = trace::timed("receive", shared.counters.receive.measure(filling));
-            let filled = while_writing(&mut writing, &mut written, filling).await??;
+            let builder = trace::timed("receive", shared.counters.receive.measure(builder));
+            let filled = while_writing(&mut writing, &mut written, builder).await??;
             failpoints::reached(failpoints::RECEIVED);
 
             // 3. Encode in place, with all checksums in the same pass. A crash leaves what step 2 left.
@@ -163,7 +163,7 @@ impl Gateway {
         summary: Summary,
         durable: DurableData,
     ) -> Result<Stored, WriteError> {
-        let DurableData { tickets, rows, extents, transports, batch: _held } = durable;
+        let DurableData { tickets, rows, extents, transports, batch: _batch } = durable;
         let modified_ms = now_ms();
         let bucket = authorised.bucket.id;
         // Of the bucket by which the command was authorised last.

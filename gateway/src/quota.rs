@@ -28,11 +28,11 @@ const USAGE_QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 /// Whether there is a limit to what is stored in a bucket, or by its owner. One that is not known yet may have one.
 fn is_limited(config: &Config, bucket: Option<&BucketName>) -> bool {
     bucket.and_then(|name| config.buckets.get(name)).is_none_or(|bucket| {
-        let of_bucket = config
+        let bucket_is_limited = config
             .settings
             .get(&bucket.id)
             .is_some_and(|settings| limits_content(Quota::from_settings(settings)));
-        of_bucket || limits_content(quota_of_owner(config, &bucket.owner))
+        bucket_is_limited || limits_content(quota_of_owner(config, &bucket.owner))
     })
 }
 
@@ -46,7 +46,7 @@ fn limits_content(quota: Quota) -> bool {
 }
 
 /// What is about to be stored.
-struct Options<'a> {
+struct PendingWrite<'a> {
     authoriser: &'a dyn Authorise,
     to: &'a Destination,
     bucket: &'a OpenBucket,
@@ -62,13 +62,15 @@ impl Gateway {
         to: &Destination,
         bytes: u64,
     ) -> Result<(), WriteError> {
-        let known = self.metadata().config().version;
-        let decided = self.admit_cached(authoriser, to, bytes).await;
-        let is_rejected = matches!(decided, Err(WriteError::Access(AccessError::QuotaExceeded(_))));
-        if is_rejected && self.metadata().refresh_config().await.is_ok_and(|config| config.version > known) {
+        let cached_version = self.metadata().config().version;
+        let result = self.admit_cached(authoriser, to, bytes).await;
+        let is_rejected = matches!(result, Err(WriteError::Access(AccessError::QuotaExceeded(_))));
+        if is_rejected
+            && self.metadata().refresh_config().await.is_ok_and(|config| config.version > cached_version)
+        {
             return self.admit_cached(authoriser, to, bytes).await;
         }
-        decided
+        result
     }
 
     async fn admit_cached(
@@ -82,16 +84,16 @@ impl Gateway {
             return Ok(());
         }
         let bucket = &self.authorise(authoriser).await?.bucket;
-        let check = Options { authoriser, to, bucket, needs: Usage::object(bytes) };
+        let check = PendingWrite { authoriser, to, bucket, needs: Usage::object(bytes) };
         self.check_scope(&check, QuotaScope::Bucket(bucket.id), Quota::from_settings(&bucket.settings))
             .await?;
-        let of_owner = quota_of_owner(&self.metadata().config(), &bucket.owner);
-        self.check_scope(&check, QuotaScope::Owner(bucket.owner.clone()), of_owner).await
+        let owner_quota = quota_of_owner(&self.metadata().config(), &bucket.owner);
+        self.check_scope(&check, QuotaScope::Owner(bucket.owner.clone()), owner_quota).await
     }
 
     async fn check_scope(
         &self,
-        check: &Options<'_>,
+        check: &PendingWrite<'_>,
         scope: QuotaScope,
         quota: Quota,
     ) -> Result<(), WriteError> {
@@ -99,17 +101,19 @@ impl Gateway {
             return Ok(());
         }
         let called = Instant::now();
-        let known = self.shared.usage.entry(scope.clone());
+        let cached = self.shared.usage.entry(scope.clone());
         let found = {
-            let mut known = known.lock().await;
-            let has_space = |seen: &UsageSample| fits(quota, seen.measured.plus(seen.admitted), check.needs);
+            let mut cached = cached.lock().await;
+            let has_space =
+                |sample: &UsageSample| fits(quota, sample.measured.plus(sample.admitted), check.needs);
             // Whoever waited while another one looked goes by what that one saw.
-            let is_new = |seen: &UsageSample| {
-                seen.measured_at >= called || (seen.measured_at.elapsed() < USAGE_TTL && has_space(seen))
+            let is_fresh = |sample: &UsageSample| {
+                sample.measured_at >= called
+                    || (sample.measured_at.elapsed() < USAGE_TTL && has_space(sample))
             };
-            if !known.as_ref().is_some_and(is_new) {
-                if let Some(seen) = &*known {
-                    tokio::time::sleep_until(seen.measured_at + USAGE_TTL_WHEN_FULL).await;
+            if !cached.as_ref().is_some_and(is_fresh) {
+                if let Some(sample) = &*cached {
+                    tokio::time::sleep_until(sample.measured_at + USAGE_TTL_WHEN_FULL).await;
                 }
                 let at = Instant::now();
                 // Without an answer, or before all is counted, it is left to the commit.
@@ -118,18 +122,18 @@ impl Gateway {
                     .ok()
                     .and_then(Result::ok)
                     .flatten();
-                *known = Some(UsageSample {
+                *cached = Some(UsageSample {
                     measured_at: at,
                     measured: found.unwrap_or_default(),
                     admitted: Usage::default(),
                 });
             }
-            let Some(seen) = known.as_mut() else { return Ok(()) };
-            if has_space(seen) {
-                seen.admitted = seen.admitted.plus(check.added_usage());
+            let Some(sample) = cached.as_mut() else { return Ok(()) };
+            if has_space(sample) {
+                sample.admitted = sample.admitted.plus(check.added_usage());
                 return Ok(());
             }
-            seen.measured
+            sample.measured
         };
         if fits(quota, found, check.needs) {
             return Ok(());
@@ -148,8 +152,9 @@ impl Gateway {
             // Shares that are not those of this quota are put right, however long that takes: longer than anybody waits for a look.
             QuotaScope::Bucket(bucket) => {
                 let (metadata, bucket) = (metadata.clone(), *bucket);
-                let dealing = tokio::spawn(async move { metadata.allocate_quota(bucket, quota, None).await });
-                Ok(match dealing.await {
+                let allocation =
+                    tokio::spawn(async move { metadata.allocate_quota(bucket, quota, None).await });
+                Ok(match allocation.await {
                     Ok(Ok(QuotaCheck::Available(used) | QuotaCheck::Full(used))) => Some(used),
                     Ok(Err(error)) => return Err(error),
                     // When it has panicked, that was reported.
@@ -167,7 +172,7 @@ impl Gateway {
     }
 
     /// What goes when it comes.
-    async fn replaced_usage(&self, check: &Options<'_>) -> Result<Usage, QueryError> {
+    async fn replaced_usage(&self, check: &PendingWrite<'_>) -> Result<Usage, QueryError> {
         let (key, part) = match check.to {
             Destination::Object { key, .. } => (key, None),
             Destination::Part { key, upload, number } => (key, Some((*upload, *number))),
@@ -222,8 +227,8 @@ impl Gateway {
     ) -> Result<(), CommitError> {
         let (scope, quota) = (QuotaScope::Bucket(bucket.id), Quota::from_settings(&bucket.settings));
         // One after the other: what one gets may do for those who wait.
-        let known = self.shared.usage.entry(scope.clone());
-        let _turn = known.lock().await;
+        let cached = self.shared.usage.entry(scope.clone());
+        let _guard = cached.lock().await;
         match self.metadata().allocate_quota(bucket.id, quota, Some((group, extra))).await {
             Ok(QuotaCheck::Available(_) | QuotaCheck::NotCounted) => Ok(()),
             Ok(QuotaCheck::Full(used)) => {
@@ -236,7 +241,7 @@ impl Gateway {
     }
 }
 
-impl Options<'_> {
+impl PendingWrite<'_> {
     /// What it adds to what is stored.
     fn added_usage(&self) -> Usage {
         match self.to {
@@ -293,9 +298,9 @@ mod tests {
             .settings
             .insert(BucketId(1), Arc::new(BucketSettings { documents, ..BucketSettings::default() }));
         assert!(is_limited(&config, "photos") && !is_limited(&config, "films"));
-        let of_users = [("ann", "buckets=5"), ("bob", "objects=5")];
+        let user_quotas = [("ann", "buckets=5"), ("bob", "objects=5")];
         let documents =
-            of_users.map(|(key, text)| (Quota::user_document(key), text.to_owned())).into_iter().collect();
+            user_quotas.map(|(key, text)| (Quota::user_document(key), text.to_owned())).into_iter().collect();
         config.identities = Arc::new(Identities { documents, ..Identities::default() });
         assert!(is_limited(&config, "songs") && !is_limited(&config, "films"));
         assert!(is_limited(&config, "new"), "whoever decides asks for the newest version");

@@ -51,7 +51,7 @@ impl Readiness {
             return known.clone();
         }
         let was_ready = cached.as_ref().is_none_or(|(_, known)| known.is_ok());
-        let now = match probe_metadata(metadata).await {
+        let result = match probe_metadata(metadata).await {
             Ok(()) => can_read(&metadata.map(), &nodes.view()),
             Err((group, reason)) => {
                 // Addresses are for who reads the log, not for everybody who asks.
@@ -61,8 +61,8 @@ impl Readiness {
                 Err(NotReady::Metadata(group))
             }
         };
-        *cached = Some((Instant::now(), now.clone()));
-        now
+        *cached = Some((Instant::now(), result.clone()));
+        result
     }
 }
 
@@ -77,11 +77,11 @@ enum ProbeError {
 /// Else which group does not, and why.
 async fn probe_metadata(metadata: &Metadata) -> Result<(), (MetaGroupId, ProbeError)> {
     let buckets_and_users = async { metadata.refresh_config().await.map(drop) };
-    let is_responded = async |group: MetaGroupId| {
+    let probe_group = async |group: MetaGroupId| {
         let query = IndexQuery::IsEmpty { bucket: BucketId(0) };
         with_timeout(group, async { metadata.query(group, query).await.map(drop) }).await
     };
-    let groups = join_all(metadata.index_groups().into_iter().map(is_responded));
+    let groups = join_all(metadata.index_groups().into_iter().map(probe_group));
     let (first, others) = tokio::join!(with_timeout(MetaGroupId(0), buckets_and_users), groups);
     first.and_then(|()| others.into_iter().collect())
 }

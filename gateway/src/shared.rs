@@ -109,7 +109,7 @@ impl Shared {
 
     /// The newest map, when it is newer than the one by which a node refused a request. `None`: metadata does not answer.
     pub(crate) async fn newer_map(&self, stale_epoch: Epoch) -> Option<Arc<ClusterMap>> {
-        let _turn = self.map_refresh_lock.lock().await;
+        let _guard = self.map_refresh_lock.lock().await;
         let known = self.metadata.map();
         if known.epoch > stale_epoch {
             return Some(known);

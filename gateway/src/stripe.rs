@@ -133,9 +133,9 @@ impl StripeBuilder {
             let filled = payload.len().min(self.filled - bytes.len());
             bytes.extend_from_slice(payload.get(..filled)?);
         }
-        let mut truncate = Self { geometry, filled: 0, ..self };
-        truncate.put(&bytes);
-        Some(truncate)
+        let mut truncated = Self { geometry, filled: 0, ..self };
+        truncated.put(&bytes);
+        Some(truncated)
     }
 
     pub(crate) fn is_full(&self) -> bool {
@@ -285,21 +285,21 @@ mod tests {
             buffer.fill(0xa5);
             buffer
         };
-        let mut filling =
+        let mut builder =
             StripeBuilder::new(buffer_sizes(geometry).iter().map(lease).collect(), geometry).unwrap();
         let mut next = 0usize;
-        while !filling.is_full() {
-            let space = filling.space();
+        while !builder.is_full() {
+            let space = builder.space();
             let bytes = space.len().min(1777);
             for byte in &mut space[..bytes] {
                 *byte = next as u8;
                 next += 1;
             }
-            filling.advance(bytes);
+            builder.advance(bytes);
         }
-        assert!(filling.space().is_empty());
+        assert!(builder.space().is_empty());
         assert_eq!(next, data_bytes);
-        let encoded = filling.encode(ID, &*tenfour_erasure::best()).unwrap();
+        let encoded = builder.encode(ID, &*tenfour_erasure::best()).unwrap();
         let whole: Vec<u8> = encoded.object_bytes().flatten().copied().collect();
         assert!(whole.iter().enumerate().all(|(at, byte)| *byte == at as u8) && whole.len() == data_bytes);
         assert_eq!(encoded.object_crc64(crc64(b"before")), crc64(&[b"before", &whole[..]].concat()));
@@ -357,24 +357,27 @@ mod tests {
     fn truncated_stripe_equals_planned_stripe() {
         let config = DomainConfig::new(Provider::Shm, "cut-test", ClusterKey::generate(), 32 << 20);
         let domain = Domain::open(config).unwrap();
-        let filling = |data_bytes| empty(&domain, data_bytes);
+        let builder = |data_bytes| empty(&domain, data_bytes);
         for data_bytes in [1, 39_041, 1 << 20, (3 << 20) + 7, (10 << 20) - 1] {
             let bytes: Vec<u8> = (0..data_bytes).map(|at| (at * 7 % 251) as u8).collect();
-            let (mut planned, mut truncate) = (filling(data_bytes), filling(10 << 20));
+            let (mut planned, mut truncated) = (builder(data_bytes), builder(10 << 20));
             planned.put(&bytes);
-            truncate.put(&bytes);
-            let truncate = truncate.truncate().unwrap();
-            assert!(truncate.is_full());
-            let [planned, truncate] = [planned, truncate].map(|filling| {
-                let encoded = filling.encode(ID, &*tenfour_erasure::best()).unwrap();
+            truncated.put(&bytes);
+            let truncated = truncated.truncate().unwrap();
+            assert!(truncated.is_full());
+            let [planned, truncated] = [planned, truncated].map(|builder| {
+                let encoded = builder.encode(ID, &*tenfour_erasure::best()).unwrap();
                 encoded.address(&std::array::from_fn(|index| TargetId(index as u32)), Epoch(9)).unwrap()
             });
-            assert_eq!(truncate.data_bytes() as usize, data_bytes);
+            assert_eq!(truncated.data_bytes() as usize, data_bytes);
             for index in ShardIndex::all() {
-                assert!(planned.record(index).unwrap()[..] == truncate.record(index).unwrap()[..], "{index}");
+                assert!(
+                    planned.record(index).unwrap()[..] == truncated.record(index).unwrap()[..],
+                    "{index}"
+                );
             }
         }
-        assert!(filling(10).truncate().is_none());
+        assert!(builder(10).truncate().is_none());
     }
 
     #[test]

@@ -35,11 +35,11 @@ pub(crate) struct UsageCache(Mutex<BTreeMap<QuotaScope, Arc<UsageSlot>>>);
 
 impl UsageCache {
     pub(crate) fn entry(&self, scope: QuotaScope) -> Arc<UsageSlot> {
-        let mut known = self.0.lock();
-        if known.len() >= CACHED_SCOPES_MAX && !known.contains_key(&scope) {
-            known.retain(|_, known| Arc::strong_count(known) > 1);
+        let mut entries = self.0.lock();
+        if entries.len() >= CACHED_SCOPES_MAX && !entries.contains_key(&scope) {
+            entries.retain(|_, entries| Arc::strong_count(entries) > 1);
         }
-        known.entry(scope).or_default().clone()
+        entries.entry(scope).or_default().clone()
     }
 }
 

@@ -31,13 +31,13 @@ impl Gateway {
             }
         }
         let requests = by_node.iter().map(|(node, shards)| intact_shards(&self.shared.nodes, *node, shards));
-        let mut whole = vec![[false; 14]; rows.len()];
+        let mut intact = vec![[false; 14]; rows.len()];
         for (position, index) in join_all(requests).await.into_iter().flatten() {
-            if let Some(place) = whole.get_mut(position) {
+            if let Some(place) = intact.get_mut(position) {
                 place[index.get()] = true;
             }
         }
-        whole.iter().map(|shards| shards.iter().filter(|is_whole| **is_whole).count()).collect()
+        intact.iter().map(|shards| shards.iter().filter(|is_intact| **is_intact).count()).collect()
     }
 }
 
@@ -47,16 +47,16 @@ async fn intact_shards(
     node: NodeId,
     shards: &[(usize, ShardRef)],
 ) -> Vec<(usize, ShardIndex)> {
-    let mut whole = Vec::new();
+    let mut intact = Vec::new();
     for shards in shards.chunks(SHARDS_PER_REQUEST) {
-        let Some(link) = nodes.link(node) else { return whole };
+        let Some(link) = nodes.link(node) else { return intact };
         let refs: Vec<ShardRef> = shards.iter().map(|(_, shard)| *shard).collect();
         let response = link.call(|request| ToNode::Verify { request, shards: refs });
         if let Ok(Ok(FromNode::Verified { results, .. })) = timeout(RESPONSE_TIMEOUT.scaled(), response).await
         {
             let good = shards.iter().zip(results).filter(|(_, result)| result.is_ok());
-            whole.extend(good.map(|((position, shard), _)| (*position, shard.index)));
+            intact.extend(good.map(|((position, shard), _)| (*position, shard.index)));
         }
     }
-    whole
+    intact
 }

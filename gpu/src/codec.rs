@@ -55,10 +55,10 @@ impl<D: Device> DeviceCodec<D> {
         let shard_bytes = shard(work.sources[0]).len();
         let mut inputs = [Input::Staged; DATA_SHARDS];
         let buffers = slot.inputs().chunks_exact_mut(shard_bytes);
-        for ((input, place), source) in inputs.iter_mut().zip(buffers).zip(work.sources) {
+        for ((input, buffer), source) in inputs.iter_mut().zip(buffers).zip(work.sources) {
             match self.engine.registrations().find(shard(source)) {
                 Some(registered) => *input = Input::Registered(registered),
-                None => place.copy_from_slice(shard(source)),
+                None => buffer.copy_from_slice(shard(source)),
             }
         }
         Some(self.engine.submit(Job { work, shard_bytes, inputs, slot }))
@@ -79,9 +79,9 @@ impl<D: Device> DeviceCodec<D> {
         };
         let computed = || job.slot.outputs().chunks_exact(job.shard_bytes);
         let mut sums = sums.into_iter().flatten();
-        let is_right =
+        let is_correct =
             computed().zip(expected).all(|(shard, expected)| folded(shard, sums.next()) == *expected);
-        if is_right {
+        if is_correct {
             for (output, computed) in outputs.zip(computed()) {
                 output.copy_from_slice(computed);
             }
@@ -93,7 +93,7 @@ impl<D: Device> DeviceCodec<D> {
             self.counters.cpu_fallbacks.fetch_add(1, Ordering::Relaxed);
         }
         self.engine.release_slot(job.slot);
-        is_right
+        is_correct
     }
 }
 
@@ -141,14 +141,14 @@ impl<D: Device> Codec for DeviceCodec<D> {
         };
         let Some(pending) = started else { return self.cpu.encode(data, parity, sums) };
         let mut sums = sums;
-        let (of_data, of_parity) = sums.as_deref_mut().map(|sums| sums.split_at_mut(DATA_SHARDS)).unzip();
-        let mut of_data = of_data.into_iter().flatten();
-        let lines = data.map(|shard| folded(shard, of_data.next()));
+        let (data_sums, parity_sums) = sums.as_deref_mut().map(|sums| sums.split_at_mut(DATA_SHARDS)).unzip();
+        let mut data_sums = data_sums.into_iter().flatten();
+        let lines = data.map(|shard| folded(shard, data_sums.next()));
         let mut expected = [[0; SHARD_ALIGN_BYTES]; PARITY_SHARDS];
         let mut rows = expected.each_mut().map(|line| &mut line[..]);
         self.cpu.encode(&lines.each_ref().map(|line| &line[..]), &mut rows, None)?;
         let outputs = parity.iter_mut().map(|shard| &mut **shard);
-        if self.finish(&pending, outputs, &expected, of_parity) {
+        if self.finish(&pending, outputs, &expected, parity_sums) {
             return Ok(());
         }
         self.cpu.encode(data, parity, sums)

@@ -170,11 +170,11 @@ mod tests {
 
     #[test]
     fn missing_symbol_is_an_error() {
-        let loud = std::panic::take_hook();
+        let default_hook = std::panic::take_hook();
         std::panic::set_hook(Box::new(|_| ()));
         let literal: Result<(), _> = catch_driver_panic(|| panic!("no cuFoo"));
         let formatted: Result<(), _> = catch_driver_panic(|| panic!("no {}", "cuBar"));
-        std::panic::set_hook(loud);
+        std::panic::set_hook(default_hook);
         assert_eq!(literal, Err(DeviceError::Missing("no cuFoo".into())));
         assert_eq!(formatted.unwrap_err().to_string(), "the CUDA driver is missing or too old: no cuBar");
     }

@@ -75,15 +75,15 @@ impl<D: Device> Engine<D> {
             batches: AtomicU64::new(0),
         });
         let (opened, response) = sync_channel(1);
-        let of_thread = shared.clone();
+        let thread_shared = shared.clone();
         let body = move || match catch_driver_panic(|| with_slots(open()?)) {
             Err(error) => drop(opened.send(Err(error))),
             Ok((device, slots)) => {
-                of_thread.state.lock().free = slots;
+                thread_shared.state.lock().free = slots;
                 if opened.send(Ok((device.name(), device.registrations()))).is_err() {
                     return; // Too late: it was waited for long enough.
                 }
-                Driver { device, shared: of_thread, lanes: [const { None }; LANES] }.run();
+                Driver { device, shared: thread_shared, lanes: [const { None }; LANES] }.run();
             }
         };
         thread::Builder::new()

@@ -112,8 +112,8 @@ pub(crate) fn costs<D: Device>(codec: &DeviceCodec<D>, memory: &mut [u8]) -> Res
             let (mut cpu, mut device, mut device_busy) = (Vec::new(), Vec::new(), Vec::new());
             for _ in 0..ROUNDS {
                 cpu.push(stripe.round(&**codec.cpu(), operation)?.0);
-                let (whole, busy) = stripe.round(codec, operation)?;
-                device.push(whole);
+                let (latency, busy) = stripe.round(codec, operation)?;
+                device.push(latency);
                 device_busy.push(busy);
             }
             let (cpu, device, device_busy) = (median(cpu), median(device), median(device_busy));

@@ -70,9 +70,9 @@ impl Costs {
         in_place: bool,
         is_loaded: bool,
     ) -> bool {
-        let is_of_kind = |cost: &&Cost| cost.operation == operation && cost.in_place == in_place;
-        let of_kind = self.0.iter().filter(is_of_kind).filter(|cost| cost.shard_bytes <= shard_bytes);
-        of_kind.max_by_key(|cost| cost.shard_bytes).is_some_and(|cost| {
+        let is_same_kind = |cost: &&Cost| cost.operation == operation && cost.in_place == in_place;
+        let candidates = self.0.iter().filter(is_same_kind).filter(|cost| cost.shard_bytes <= shard_bytes);
+        candidates.max_by_key(|cost| cost.shard_bytes).is_some_and(|cost| {
             let device_cost = if is_loaded { cost.device_busy } else { cost.device };
             device_cost < cost.cpu
         })

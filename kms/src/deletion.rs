@@ -96,7 +96,7 @@ mod tests {
     async fn waiting_period_starts_after_cluster_time_advances() {
         let (wait, long) = (Duration::from_secs(100), Duration::from_secs(60));
         // Nobody went by it for a year, or ever; and it stands still.
-        for (times, ends, timeout) in [
+        for (times, delete_at, timeout) in [
             (vec![Some(1000), Some(1000), Some(90_000)], Some(90_100), long),
             (vec![None, None, Some(5000), Some(6000)], Some(5100), long),
             (vec![Some(1000)], None, Duration::ZERO),
@@ -104,11 +104,11 @@ mod tests {
             let store = MockClockStore(MemoryStore::default(), Mutex::new(times));
             let key = ("key/a".to_owned(), Some("{\"id\":\"a\",\"state\":\"enabled\"}".to_owned()));
             assert!(store.change(0, vec![key]).await.unwrap());
-            assert_eq!(delete(&store, "a", wait, timeout).await.is_ok(), ends.is_some());
+            assert_eq!(delete(&store, "a", wait, timeout).await.is_ok(), delete_at.is_some());
             let key = Keyring::from_config(&store.cached()).find("a").unwrap().clone();
             assert_eq!(
                 (key.state, key.delete_at_s),
-                (KeyState::PendingDeletion, ends.or(Some(DELETION_TIME_UNSET)))
+                (KeyState::PendingDeletion, delete_at.or(Some(DELETION_TIME_UNSET)))
             );
         }
     }

@@ -94,8 +94,8 @@ impl Keyring {
 
     fn from_documents(documents: &SharedMap<String, String>) -> Self {
         let mut ring = Self::default();
-        for (name, text) in documents.range(PREFIX.to_owned()..) {
-            let Some(id) = name.strip_prefix(PREFIX) else { break };
+        for (document_name, text) in documents.range(PREFIX.to_owned()..) {
+            let Some(id) = document_name.strip_prefix(PREFIX) else { break };
             match serde_json::from_str::<RingKey>(text) {
                 Ok(key) if key.id == id => drop(ring.keys.insert(id.to_owned(), key)),
                 _ => drop(ring.unreadable.insert(id.to_owned())),
@@ -220,7 +220,7 @@ impl Keyring {
             key.state == KeyState::PendingDeletion
                 && key.delete_at_s.is_some_and(|at| at <= now_s && at != DELETION_TIME_UNSET)
         };
-        self.keys.values().filter(is_due).map(|key| (name(&key.id), None)).collect()
+        self.keys.values().filter(is_due).map(|key| (document_name(&key.id), None)).collect()
     }
 }
 
@@ -311,7 +311,7 @@ impl RingKey {
     }
 
     fn document(&self) -> (String, Option<String>) {
-        (name(&self.id), Some(serde_json::to_string(self).unwrap_or_default()))
+        (document_name(&self.id), Some(serde_json::to_string(self).unwrap_or_default()))
     }
 }
 
@@ -332,15 +332,19 @@ impl KeyVersion {
     }
 }
 
-fn missing_master_error(masters: &MasterKeys, name: &str) -> KeyError {
-    if masters.is_empty() { KeyError::NoMasterKey } else { KeyError::WrongMasterKey(name.to_owned()) }
+fn missing_master_error(masters: &MasterKeys, document_name: &str) -> KeyError {
+    if masters.is_empty() {
+        KeyError::NoMasterKey
+    } else {
+        KeyError::WrongMasterKey(document_name.to_owned())
+    }
 }
 
-fn name(id: &str) -> String {
+fn document_name(id: &str) -> String {
     format!("{PREFIX}{id}")
 }
 
 fn is_valid_id(id: &str) -> bool {
-    let is_known = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
-    (1..=ID_BYTES_MAX).contains(&id.len()) && id.bytes().all(is_known)
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
+    (1..=ID_BYTES_MAX).contains(&id.len()) && id.bytes().all(is_allowed)
 }

@@ -198,8 +198,8 @@ impl KeyManager {
             }
             EncryptionRequest::Customer(customer) => {
                 let kind = EncryptionKind::Customer;
-                let data_key =
-                    WrappingKey::from_data_key(customer.0.clone()).wrap(&key, &bound_to(kind, "", None));
+                let data_key = WrappingKey::from_data_key(customer.0.clone())
+                    .wrap(&key, &associated_data(kind, "", None));
                 Encryption { kind, data_key, key_id: String::new(), context: None, bucket_key: false }
             }
         };
@@ -215,7 +215,7 @@ impl KeyManager {
     ) -> Result<DataKey, KeyError> {
         let Encryption { kind, data_key, key_id, context, .. } = encryption;
         let context = context.as_deref();
-        let bound_to = bound_to(*kind, key_id, context);
+        let bound_to = associated_data(*kind, key_id, context);
         if *kind == EncryptionKind::Customer {
             let customer = WrappingKey::from_data_key(customer.ok_or(KeyError::CustomerKeyNeeded)?.0.clone());
             return customer.unwrap(data_key, &bound_to).map_err(|_| KeyError::WrongCustomerKey);
@@ -227,14 +227,14 @@ impl KeyManager {
                 version.unwrap(wrapped, &bound_to).map_err(|_| KeyError::Damaged)
             }
             (&SERVICE_TAG, wrapped) => {
-                let key_name = self.services.find(key_id, id_of(key_id));
-                let service_key = key_name
+                let listed_key = self.services.find(key_id, id_of(key_id));
+                let service_key = listed_key
                     .or_else(|| self.services.find_wildcard(key_id, id_of(key_id)))
                     .ok_or_else(|| {
-                        KeyError::Unavailable(format!(
-                            "no `[[kms]]` entry of this gateway lists the key {key_id}"
-                        ))
-                    })?;
+                    KeyError::Unavailable(format!(
+                        "no `[[kms]]` entry of this gateway lists the key {key_id}"
+                    ))
+                })?;
                 service_key.unwrap(wrapped, &bound_to, context).await
             }
             _ => Err(KeyError::Damaged),
@@ -257,7 +257,7 @@ impl KeyManager {
             },
             Some(key_name) => self.resolve_key(config, key_name),
         };
-        let bound_to = bound_to(kind, id, context);
+        let bound_to = associated_data(kind, id, context);
         let data_key = match service_key {
             Some(service_key) => {
                 let wrapped = service_key.wrap(key, &bound_to, context, is_shared).await?;
@@ -295,14 +295,14 @@ impl KeyManager {
         config: &Config,
         id: &str,
         key: &DataKey,
-        bound_to: &[u8],
+        associated_data: &[u8],
     ) -> Result<Vec<u8>, KeyError> {
         let ring = match self.ring_with(config, id).await {
             Err(KeyError::NoSuchKey(missing)) if missing == DEFAULT_KEY => self.with_default_key().await?,
             found => found?,
         };
         let (version, wrapping) = ring.usable(id)?.newest(&self.masters)?;
-        Ok([&[KEYRING_TAG][..], &version.to_be_bytes(), &wrapping.wrap(key, bound_to)].concat())
+        Ok([&[KEYRING_TAG][..], &version.to_be_bytes(), &wrapping.wrap(key, associated_data)].concat())
     }
 
     /// The key material of this number, which may be newer than what is known here.
@@ -358,7 +358,7 @@ pub fn id_of(key_name: &str) -> &str {
 }
 
 /// What a wrapped key is bound to, so that it opens for nothing else.
-fn bound_to(kind: EncryptionKind, key_id: &str, client_context: Option<&str>) -> Vec<u8> {
+fn associated_data(kind: EncryptionKind, key_id: &str, client_context: Option<&str>) -> Vec<u8> {
     let kind = match kind {
         EncryptionKind::S3 => "s3",
         EncryptionKind::Kms => "kms",

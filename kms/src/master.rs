@@ -40,9 +40,9 @@ pub struct MasterKey {
 impl MasterKeys {
     /// A key a line, as 64 hexadecimal digits; spaces and commas part them as well.
     pub fn parse(text: &str) -> Result<Self, MasterKeyError> {
-        let is_gap = |next: char| next.is_whitespace() || next == ',' || next == '\u{feff}';
+        let is_separator = |next: char| next.is_whitespace() || next == ',' || next == '\u{feff}';
         let mut keys = Vec::new();
-        for (at, word) in (1..).zip(text.split(is_gap).filter(|word| !word.is_empty())) {
+        for (at, word) in (1..).zip(text.split(is_separator).filter(|word| !word.is_empty())) {
             let mut bytes = Zeroizing::new([0; KEY_BYTES]);
             hex::decode_to_slice(word, &mut *bytes).map_err(|_| MasterKeyError::NotAKey(at))?;
             keys.push(MasterKey::new(&DataKey::new(*bytes)));

@@ -56,8 +56,8 @@ impl KeyringStore for Metadata {
 
     async fn time_s(&self) -> Result<Option<u64>, KeyError> {
         let Some(group) = self.index_groups().into_iter().next() else { return Ok(None) };
-        let responded = self.query(group, IndexQuery::Time).await;
-        match responded.map_err(|error| KeyError::Unavailable(error.to_string()))?.response {
+        let result = self.query(group, IndexQuery::Time).await;
+        match result.map_err(|error| KeyError::Unavailable(error.to_string()))?.response {
             IndexResponse::Time(now_ms) if now_ms > 0 => Ok(Some(now_ms / 1000)),
             _ => Ok(None),
         }

@@ -11,10 +11,10 @@ const NEW: &str = "0202020202020202020202020202020202020202020202020202020202020
 
 /// Gateways with these master keys, over one keyring.
 fn gateways<const N: usize>(masters: [&str; N]) -> [KeyManager; N] {
-    let home = Arc::<MemoryStore>::default();
+    let store = Arc::<MemoryStore>::default();
     let keys = |text: &str| {
         let masters = if text.is_empty() { MasterKeys::default() } else { MasterKeys::parse(text).unwrap() };
-        KeyManager { masters, store: home.clone(), ..KeyManager::default() }
+        KeyManager { masters, store: store.clone(), ..KeyManager::default() }
     };
     masters.map(keys)
 }
@@ -123,14 +123,14 @@ async fn disabled_pending_and_deleted_keys_are_rejected() {
 /// The keyring as another gateway sees it, which may know an older one, and is told another time or none.
 struct StaleStore {
     inner: Arc<dyn KeyringStore>,
-    known: Arc<Config>,
+    cached: Arc<Config>,
     time_s: Option<u64>,
 }
 
 #[async_trait]
 impl KeyringStore for StaleStore {
     fn cached(&self) -> Arc<Config> {
-        self.known.clone()
+        self.cached.clone()
     }
 
     async fn latest(&self) -> Result<Arc<Config>, KeyError> {
@@ -152,8 +152,8 @@ async fn key_deletion_uses_only_cluster_time() {
     keys.generate(&EncryptionRequest::S3).await.unwrap();
     keys.set(DEFAULT_KEY, KeyState::PendingDeletion, Some(1000)).await;
     for (time_s, survives) in [(None, true), (Some(999), true), (Some(1000), false)] {
-        let home = Arc::new(StaleStore { inner: keys.store.clone(), known: keys.store.cached(), time_s });
-        KeyManager { store: home, ..KeyManager::default() }.remove_overdue().await;
+        let store = Arc::new(StaleStore { inner: keys.store.clone(), cached: keys.store.cached(), time_s });
+        KeyManager { store, ..KeyManager::default() }.remove_overdue().await;
         assert_eq!(keys.ring().await.find(DEFAULT_KEY).is_ok(), survives, "{time_s:?}");
     }
 }
@@ -162,15 +162,15 @@ async fn key_deletion_uses_only_cluster_time() {
 async fn key_material_newer_than_cache_is_fetched() {
     let [keys] = gateways([OLD]);
     keys.generate(&EncryptionRequest::S3).await.unwrap();
-    let known = keys.store.cached();
+    let cached = keys.store.cached();
     change(&*keys.store, |ring| ring.rotate(&keys.masters, DEFAULT_KEY, 2)).await.unwrap();
     let (key, encryption) = keys.generate(&EncryptionRequest::S3).await.unwrap();
-    let home = Arc::new(StaleStore { inner: keys.store.clone(), known, time_s: None });
-    let lagging = KeyManager { masters: keys.masters.clone(), store: home, ..KeyManager::default() };
+    let store = Arc::new(StaleStore { inner: keys.store.clone(), cached, time_s: None });
+    let lagging = KeyManager { masters: keys.masters.clone(), store, ..KeyManager::default() };
     assert_eq!(lagging.unwrap_key(&encryption).await.unwrap(), *key.bytes());
 
-    let home = Arc::new(StaleStore { inner: keys.store.clone(), known: Arc::default(), time_s: None });
-    let without_any = KeyManager { store: home, ..KeyManager::default() };
+    let store = Arc::new(StaleStore { inner: keys.store.clone(), cached: Arc::default(), time_s: None });
+    let without_any = KeyManager { store, ..KeyManager::default() };
     let config = Config::default();
     let unknown = KeyError::NoSuchKey(DEFAULT_KEY.to_owned());
     assert_eq!(without_any.check_cached(&config, &encryption), Err(unknown));
@@ -185,14 +185,17 @@ async fn master_key_rotates_during_rolling_restart() {
     // Who knows both already seals by the one that all know.
     change(&*changing.store, |ring| ring.create(&changing.masters, "b", "", 2)).await.unwrap();
     let (_, second) = old.generate(&kms(Some("b"), None)).await.unwrap();
-    let by = changing.masters.iter().next_back().unwrap();
-    let reseal = |ring: &Keyring| ring.reseal(&changing.masters, by);
+    let new_master = changing.masters.iter().next_back().unwrap();
+    let reseal = |ring: &Keyring| ring.reseal(&changing.masters, new_master);
     change(&*changing.store, reseal).await.unwrap();
     for encryption in [&first, &second] {
         assert_eq!(new.unwrap_key(encryption).await.unwrap(), changing.unwrap_key(encryption).await.unwrap());
         assert!(matches!(old.unwrap_key(encryption).await, Err(KeyError::WrongMasterKey(_))));
     }
-    assert!(changing.ring().await.reseal(&changing.masters, by).unwrap().is_empty(), "nothing is left to do");
+    assert!(
+        changing.ring().await.reseal(&changing.masters, new_master).unwrap().is_empty(),
+        "nothing is left to do"
+    );
     assert!(old.ring().await.reseal(&old.masters, old.masters.iter().next().unwrap()).is_err());
 }
 

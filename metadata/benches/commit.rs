@@ -37,9 +37,9 @@ async fn run() {
         root: true,
     };
     let servers = (1..=3).map(|id| {
-        let place = dir.path().join(id.to_string());
+        let replica_dir = dir.path().join(id.to_string());
         let mut config =
-            MetadataServerConfig::new(id, cluster, key.clone(), peers.clone(), peers[&id], place);
+            MetadataServerConfig::new(id, cluster, key.clone(), peers.clone(), peers[&id], replica_dir);
         (config.bootstrap, config.root_user) = (id == 1, Some(root.clone()));
         MetadataServer::start(config)
     });

@@ -219,7 +219,7 @@ fn count(store: &MemoryStore) -> u64 {
         Space::ALL.into_iter().try_for_each(|space| {
             table.scan(space, &[], &mut |_, _| {
                 rows += 1;
-                Ok(Scan::On)
+                Ok(Scan::Continue)
             })
         })
     });

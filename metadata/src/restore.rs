@@ -154,7 +154,7 @@ impl Restored {
     /// When all of them were whole, milliseconds since 1970: what the cluster has done since, if it went on without them, they do not know.
     pub fn completed_ms(&self) -> Result<u64, RestoreError> {
         let unpublished = self.unpublished()?;
-        unpublished.first().map_or(Ok(0), |place| marker_time_ms(&staging_dir(&place.dir)))
+        unpublished.first().map_or(Ok(0), |location| marker_time_ms(&staging_dir(&location.dir)))
     }
 
     /// Folders in which something is that has to be moved away first.
@@ -175,17 +175,17 @@ impl Restored {
 
     /// Puts the replicas into their places, one after the other.
     pub fn publish(self) -> Result<(), RestoreError> {
-        self.unpublished()?.into_iter().try_for_each(|place| ReplicaDir::new(&place.dir).install())
+        self.unpublished()?.into_iter().try_for_each(|location| ReplicaDir::new(&location.dir).install())
     }
 
     /// The places of those that are not there yet.
     fn unpublished(&self) -> Result<Vec<&ReplicaLocation>, RestoreError> {
         let mut unpublished = Vec::new();
-        for place in self.locations.values() {
-            if read_marker(&staging_dir(&place.dir))?.as_ref() == Some(&self.marker) {
-                unpublished.push(place);
-            } else if read_marker(&place.dir)?.as_ref() != Some(&self.marker) {
-                return Err(dir_error(&place.dir, io::Error::other(STAGING_MISSING)));
+        for location in self.locations.values() {
+            if read_marker(&staging_dir(&location.dir))?.as_ref() == Some(&self.marker) {
+                unpublished.push(location);
+            } else if read_marker(&location.dir)?.as_ref() != Some(&self.marker) {
+                return Err(dir_error(&location.dir, io::Error::other(STAGING_MISSING)));
             }
         }
         Ok(unpublished)
@@ -204,13 +204,13 @@ pub fn restore(
 ) -> Result<(Restored, Comparison), RestoreError> {
     let RestoreInput { mut state, others, in_use, shards, on_mismatch } = source;
     // Each is finished where it was begun, whatever is mounted meanwhile.
-    let drafts: Vec<PathBuf> = locations.values().map(|place| staging_dir(&place.dir)).collect();
-    for (ReplicaLocation { dir, .. }, draft) in locations.values().zip(&drafts) {
-        remove(draft)?;
-        let parent = draft.parent().unwrap_or(dir);
+    let staging_dirs: Vec<PathBuf> = locations.values().map(|location| staging_dir(&location.dir)).collect();
+    for (ReplicaLocation { dir, .. }, staged) in locations.values().zip(&staging_dirs) {
+        remove(staged)?;
+        let parent = staged.parent().unwrap_or(dir);
         tenfour_metadata_client::dir::create(parent).map_err(|error| dir_error(parent, error))?;
     }
-    let built = locations.iter().map(|(id, place)| (id, &place.address));
+    let built = locations.iter().map(|(id, location)| (id, &location.address));
     let members: BTreeMap<u64, Replica> = others
         .iter()
         .chain(built)
@@ -222,42 +222,42 @@ pub fn restore(
         .collect();
     let (mut first, mut comparison, mut shards): (Option<StagedReplica>, _, _) =
         (None, Comparison::default(), shards);
-    for (id, dir) in locations.keys().zip(&drafts) {
-        let mut draft = StagedReplica::create(dir, *id, &members, &state)?;
+    for (id, dir) in locations.keys().zip(&staging_dirs) {
+        let mut staged = StagedReplica::create(dir, *id, &members, &state)?;
         match &first {
             None => {
-                draft.load(&mut state)?;
-                draft.prepare_state(&state, in_use, locations, &members)?;
-                comparison = draft.compare(shards.take(), on_mismatch)?;
+                staged.load(&mut state)?;
+                staged.prepare_state(&state, in_use, locations, &members)?;
+                comparison = staged.compare(shards.take(), on_mismatch)?;
             }
-            Some(first) => draft.copy_from(first)?,
+            Some(first) => staged.copy_from(first)?,
         }
-        draft.init_logs()?;
-        first.get_or_insert(draft);
+        staged.init_logs()?;
+        first.get_or_insert(staged);
     }
     drop(first);
     let origin = if matches!(state, RestoreFrom::Replica(_)) { FROM_REPLICA_SUFFIX } else { "" };
     let marker = format!("restoration {:032x}{origin}\n", rand::random::<u128>());
-    for draft in &drafts {
-        write_marker(draft, &marker)?;
+    for staged in &staging_dirs {
+        write_marker(staged, &marker)?;
     }
     Ok((Restored { locations: locations.clone(), marker }, comparison))
 }
 
 /// The mark of a restoration that had all replicas whole and was cut off while it put them into their places.
 fn unfinished_marker(locations: &BTreeMap<u64, ReplicaLocation>) -> Result<Option<String>, RestoreError> {
-    let (mut marks, mut is_left) = (Vec::new(), false);
-    for place in locations.values() {
-        let unpublished = read_marker(&staging_dir(&place.dir))?;
+    let (mut markers, mut is_left) = (Vec::new(), false);
+    for location in locations.values() {
+        let unpublished = read_marker(&staging_dir(&location.dir))?;
         is_left |= unpublished.is_some();
         match unpublished {
-            Some(marker) => marks.push(marker),
-            None => marks.extend(read_marker(&place.dir)?),
+            Some(marker) => markers.push(marker),
+            None => markers.extend(read_marker(&location.dir)?),
         }
     }
     let is_one =
-        marks.len() == locations.len() && marks.windows(2).all(|pair| matches!(pair, [a, b] if a == b));
-    Ok(marks.pop().filter(|_| is_left && is_one))
+        markers.len() == locations.len() && markers.windows(2).all(|pair| matches!(pair, [a, b] if a == b));
+    Ok(markers.pop().filter(|_| is_left && is_one))
 }
 
 fn staging_dir(dir: &Path) -> PathBuf {

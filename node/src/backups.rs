@@ -102,7 +102,7 @@ async fn remove_obsolete<M: RecordMemory>(
     loop {
         let page = target.run_blocking(move |target| target.copies(after, BATCH_COPIES)).await;
         let Ok(Ok(Page { copies, next })) = page else { break };
-        let keys = copies.into_iter().map(|held| held.key);
+        let keys = copies.into_iter().map(|copy| copy.key);
         let obsolete = keys.filter(|key| key.stripe.is_backup() && is_obsolete(key.stripe.lease.0));
         let obsolete: Vec<ShardKey> = obsolete.collect();
         if !obsolete.is_empty() {

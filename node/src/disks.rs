@@ -386,11 +386,8 @@ mod tests {
         };
         let disks = DiskOpener::open(&config, &inner, disk, Arc::new(|_| {}));
         disks.ready(Duration::from_millis(50)).await.unwrap();
-        let describe_progress = offline_disks(&config, &inner);
-        assert!(
-            describe_progress.len() == 1 && describe_progress[0].is_late && describe_progress[0].target == id,
-            "{describe_progress:?}"
-        );
+        let offline = offline_disks(&config, &inner);
+        assert!(offline.len() == 1 && offline[0].is_late && offline[0].target == id, "{offline:?}");
         open.send(()).unwrap();
         inner.wait_for_any_target().await;
         assert_eq!(offline_disks(&config, &inner), []);

@@ -214,10 +214,10 @@ impl RecoveryDisks {
                 if copy.key.stripe != stripe || found == DATA_SHARDS {
                     break;
                 }
-                let Some(place @ None) = shards.get_mut(copy.key.index.get()) else { continue };
+                let Some(slot @ None) = shards.get_mut(copy.key.index.get()) else { continue };
                 match target.read(&copy) {
                     Ok(payload) => {
-                        *place = Some(payload);
+                        *slot = Some(payload);
                         found += 1;
                     }
                     Err(error) => {
@@ -280,10 +280,10 @@ fn decode_data(shards: &[Option<Vec<u8>>; TOTAL_SHARDS]) -> Option<Vec<u8>> {
     }
     let mut data = vec![0; bytes * DATA_SHARDS];
     let mut missing = Vec::new();
-    for (index, place) in ShardIndex::all().zip(data.chunks_mut(bytes)) {
+    for (index, slot) in ShardIndex::all().zip(data.chunks_mut(bytes)) {
         match shards.get(index.get()).and_then(Option::as_ref) {
-            Some(shard) => place.copy_from_slice(shard),
-            None => missing.push((index.get(), place)),
+            Some(shard) => slot.copy_from_slice(shard),
+            None => missing.push((index.get(), slot)),
         }
     }
     let present = shards.each_ref().map(Option::as_deref);

@@ -79,7 +79,7 @@ impl RowScan {
         while let Some(group) = self.next_group() {
             let page = match self.by_selectors(group).await? {
                 Some(page) => page,
-                None => self.walk(group).await?,
+                None => self.scan_fallback(group).await?,
             };
             self.after = page.up_to;
             if page.up_to.is_none() {
@@ -118,7 +118,7 @@ impl RowScan {
         }
     }
 
-    async fn walk(&self, group: MetaGroupId) -> Result<StripePage<StripeRow>, RowsError> {
+    async fn scan_fallback(&self, group: MetaGroupId) -> Result<StripePage<StripeRow>, RowsError> {
         let (after, limit) = (self.after, PAGE_ROWS);
         let query = match self.fallback {
             Fallback::All => IndexQuery::Stripes { after, limit },
@@ -252,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wiped_node_of_a_small_cluster_walks_the_whole_table() {
+    fn wiped_node_of_small_cluster_uses_full_scan() {
         let groups = |count| (0..count).map(GroupId).map(StripeSelector::Group).collect::<Vec<_>>();
         assert!(prefers_full_scan(&groups(1433), 2048), "20 nodes with ten disks each");
         assert!(!prefers_full_scan(&groups(143), 2048), "one disk of them");

@@ -80,14 +80,14 @@ fn fill(left: &mut [u64]) -> u64 {
     let excess = |free: u64, stripes: u64, level: u64| {
         u128::from(free.saturating_sub(stripes.saturating_mul(each)).saturating_sub(level).min(stripes))
     };
-    let has = |stripes: u64, level: u64| {
+    let fits = |stripes: u64, level: u64| {
         left.iter().map(|free| excess(*free, stripes, level)).sum::<u128>()
             >= u128::from(stripes) * u128::from(more)
     };
     let stripes_max = (total / TOTAL_SHARDS as u64).min(min.checked_div(each).unwrap_or(u64::MAX));
-    let stripes = max_satisfying(stripes_max, |stripes| has(stripes, 0));
+    let stripes = max_satisfying(stripes_max, |stripes| fits(stripes, 0));
     // The emptiest nodes have one more, so that all come to be as full.
-    let level = max_satisfying(max, |level| has(stripes, level));
+    let level = max_satisfying(max, |level| fits(stripes, level));
     for free in left.iter_mut() {
         let used = stripes.saturating_mul(each).saturating_add(excess(*free, stripes, level) as u64);
         *free = free.saturating_sub(used);

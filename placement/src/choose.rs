@@ -41,22 +41,22 @@ impl ClusterMap {
         targets: &[TargetId; TOTAL_SHARDS],
         has_space: impl Fn(TargetId) -> bool,
     ) -> Vec<ShardIndex> {
-        let mut on: BTreeMap<Option<NodeId>, Vec<ShardIndex>> = BTreeMap::new();
+        let mut shards_by_node: BTreeMap<Option<NodeId>, Vec<ShardIndex>> = BTreeMap::new();
         for (index, target) in ShardIndex::all().zip(targets) {
-            on.entry(self.node_of(*target)).or_default().push(index);
+            shards_by_node.entry(self.node_of(*target)).or_default().push(index);
         }
-        if on.len() == TOTAL_SHARDS {
+        if shards_by_node.len() == TOTAL_SHARDS {
             return Vec::new();
         }
         let open = self.targets.iter().filter(|(id, _)| self.accepts_shards(**id) && has_space(**id));
         let nodes = open.map(|(_, target)| target.node).collect::<BTreeSet<_>>().len().clamp(1, TOTAL_SHARDS);
-        let mut fullest: Vec<Vec<ShardIndex>> = on.into_values().collect();
+        let mut fullest: Vec<Vec<ShardIndex>> = shards_by_node.into_values().collect();
         fullest.sort_by_key(|shards| Reverse(shards.len()));
-        let even = |location: usize| TOTAL_SHARDS / nodes + usize::from(location < TOTAL_SHARDS % nodes);
+        let even = |rank: usize| TOTAL_SHARDS / nodes + usize::from(rank < TOTAL_SHARDS % nodes);
         fullest
             .into_iter()
             .enumerate()
-            .flat_map(|(location, shards)| shards.into_iter().skip(even(location)))
+            .flat_map(|(rank, shards)| shards.into_iter().skip(even(rank)))
             .collect()
     }
 
@@ -125,7 +125,7 @@ fn pick_least_crowded<'a>(
     used: &[Location<'_>],
     salt: u64,
 ) -> Option<Location<'a>> {
-    let mut equals: Vec<(Location<'a>, u64)> = Vec::new();
+    let mut tied: Vec<(Location<'a>, u64)> = Vec::new();
     let mut least = None;
     for &(location, share) in shares {
         let crowding = location.crowding(used);
@@ -134,13 +134,13 @@ fn pick_least_crowded<'a>(
         }
         if least != Some(crowding) {
             least = Some(crowding);
-            equals.clear();
+            tied.clear();
         }
-        equals.push((location, share));
+        tied.push((location, share));
     }
-    let total = equals.iter().fold(0, |total: u64, (_, share)| total.saturating_add(*share));
+    let total = tied.iter().fold(0, |total: u64, (_, share)| total.saturating_add(*share));
     let mut draw = salt.checked_rem(total)?;
-    for (location, share) in equals {
+    for (location, share) in tied {
         if draw < share {
             return Some(location);
         }

@@ -26,10 +26,10 @@ pub fn default_group_count(targets: usize) -> usize {
 ///
 /// A lost target is rebuilt by as many others as it had slots. With a bound that is too low for the cluster, more nodes would make that slower.
 pub fn recommended_group_count(targets: usize, level: Level) -> usize {
-    let requested = targets.saturating_mul(SLOTS_PER_TARGET).div_ceil(TOTAL_SHARDS);
-    match requested.clamp(GROUPS_MIN, group_count_max(level)) {
-        requested if requested > LEGACY_GROUPS_MAX => requested.next_multiple_of(MANY_GROUPS_STEP),
-        requested => requested.next_power_of_two(),
+    let count = targets.saturating_mul(SLOTS_PER_TARGET).div_ceil(TOTAL_SHARDS);
+    match count.clamp(GROUPS_MIN, group_count_max(level)) {
+        count if count > LEGACY_GROUPS_MAX => count.next_multiple_of(MANY_GROUPS_STEP),
+        count => count.next_power_of_two(),
     }
 }
 

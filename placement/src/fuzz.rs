@@ -42,8 +42,8 @@ fn exercise_queries(map: &ClusterMap, seed: u64) {
         let slot = map.row(group).map(|row| row.slot(all[0]));
         let chain = slot.into_iter().flat_map(|slot| std::iter::once(&slot.target).chain(&slot.sources));
         assert_eq!(map.holders(&row, all[0]).count(), chain.count());
-        let standing = map.redundancy(&row);
-        assert!(standing.missing <= all.len() && standing.misplaced == row.overrides.len());
+        let redundancy = map.redundancy(&row);
+        assert!(redundancy.missing <= all.len() && redundancy.misplaced == row.overrides.len());
     }
 }
 
@@ -62,16 +62,18 @@ fn check_replan(map: &ClusterMap) {
     assert_eq!(rows.len(), map.groups.len());
     let moved = crate::diff(&map.groups, &rows);
     assert_eq!(rebalance_moves(map, &rows), moved.len());
-    let homeless = map.targets.values().all(|target| {
+    let no_eligible_target = map.targets.values().all(|target| {
         let node = map.nodes.get(&target.node);
         target.state != crate::TargetState::Up || node.is_none_or(|node| node.state == crate::NodeState::Out)
     });
-    let is_home = |id| map.targets.get(id).is_some_and(|target| target.state == crate::TargetState::Up);
+    let is_eligible = |id| map.targets.get(id).is_some_and(|target| target.state == crate::TargetState::Up);
     let refilled = crate::diff(&map.groups, &crate::refill(&map.groups, map));
-    assert!(refilled.iter().all(|step| is_home(&step.to)), "{refilled:?}");
+    assert!(refilled.iter().all(|step| is_eligible(&step.to)), "{refilled:?}");
     let rest = crate::next_moves(map, 5);
     assert!(rest.remaining == moved.len() && rest.next.iter().all(|step| moved.contains(step)));
-    assert!(homeless || rows.iter().flat_map(|row| &row.slots).all(|slot| is_home(&slot.target)));
+    assert!(
+        no_eligible_target || rows.iter().flat_map(|row| &row.slots).all(|slot| is_eligible(&slot.target))
+    );
 }
 
 fn rebalance_moves(map: &ClusterMap, rows: &[PlacementGroup]) -> usize {

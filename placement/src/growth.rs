@@ -68,10 +68,10 @@ fn select_moves(map: &ClusterMap, mut budget: usize, accepts: impl Fn(TargetId) 
         rows.entry(step.group).or_default().push(step);
     }
     let is_ready = |step: &Move| {
-        let is_whole = map.row(step.group).is_some_and(|row| row.slot(step.index).sources.is_empty());
+        let is_repaired = map.row(step.group).is_some_and(|row| row.slot(step.index).sources.is_empty());
         // Copied from ten others instead of one: for a drain, not for the balance.
         let is_leaving = map.targets.get(&step.from).is_none_or(|target| target.state != TargetState::Up);
-        is_whole && accepts(step.to) && map.is_usable(step.to) && (is_leaving || map.is_usable(step.from))
+        is_repaired && accepts(step.to) && map.is_usable(step.to) && (is_leaving || map.is_usable(step.from))
     };
     let mut ready: Vec<_> = rows.into_iter().filter(|(_, moves)| moves.iter().all(is_ready)).collect();
     ready.sort_by_key(|(group, _)| {

@@ -121,9 +121,9 @@ impl ClusterMap {
 
     /// How many slots name one of these targets, as their target or as one of their sources.
     pub fn slots_referencing(&self, targets: &[TargetId]) -> usize {
-        let names =
+        let references =
             |slot: &&Slot| std::iter::once(&slot.target).chain(&slot.sources).any(|id| targets.contains(id));
-        self.groups.iter().flat_map(|row| &row.slots).filter(names).count()
+        self.groups.iter().flat_map(|row| &row.slots).filter(references).count()
     }
 
     /// The node that a target is in.
@@ -169,10 +169,10 @@ impl ClusterMap {
 
     /// The number of groups with all 14 targets usable and no slot moving.
     pub fn groups_at_full_width(&self) -> usize {
-        let whole = |row: &&PlacementGroup| {
+        let is_full_width = |row: &&PlacementGroup| {
             row.slots.iter().all(|slot| slot.sources.is_empty() && self.is_usable(slot.target))
         };
-        self.groups.iter().filter(whole).count()
+        self.groups.iter().filter(is_full_width).count()
     }
 }
 

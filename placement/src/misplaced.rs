@@ -33,9 +33,9 @@ impl ClusterMap {
         if row.override_for(index).is_some() || !row.overrides.iter().any(comes_home) {
             return false;
         }
-        let survives = |is_whole: &dyn Fn(ShardIndex) -> bool| {
+        let survives = |is_repaired: &dyn Fn(ShardIndex) -> bool| {
             let holder = |index| match row.override_for(index) {
-                None if is_whole(index) => self.home(row, index),
+                None if is_repaired(index) => self.home(row, index),
                 Some(misplaced) => Some(misplaced),
                 None => self.guaranteed_holder(self.row(row.group)?.slot(index)),
             };
@@ -43,7 +43,7 @@ impl ClusterMap {
             node_tolerance(holders.filter_map(|target| self.node_of(target)))
         };
         // The other slots of the row may be called whole before this one, or after it.
-        survives(&|whole| whole == index).min(survives(&|_| true)) < survives(&|_| false)
+        survives(&|other| other == index).min(survives(&|_| true)) < survives(&|_| false)
     }
 
     /// Which shards of a stripe have to go to other targets, so that it misses fewer, or survives the loss of more nodes: only misplaced ones, whose
@@ -90,11 +90,14 @@ impl ClusterMap {
         has_space: impl Fn(TargetId) -> bool,
     ) -> Option<(ShardIndex, TargetId)> {
         let holder = |index| self.holders(row, index).next().filter(|target| !self.needs_rebuild(*target));
-        let mut on: BTreeMap<NodeId, usize> = BTreeMap::new();
+        let mut shards_per_node: BTreeMap<NodeId, usize> = BTreeMap::new();
         let nodes = ShardIndex::all().filter_map(|index| self.node_of(holder(index)?));
-        nodes.for_each(|node| *on.entry(node).or_default() += 1);
+        nodes.for_each(|node| *shards_per_node.entry(node).or_default() += 1);
         let colocated_shards = |index: ShardIndex| {
-            holder(index).and_then(|target| self.node_of(target)).and_then(|node| on.get(&node)).copied()
+            holder(index)
+                .and_then(|target| self.node_of(target))
+                .and_then(|node| shards_per_node.get(&node))
+                .copied()
         };
         let index = misplaced
             .iter()
@@ -104,7 +107,8 @@ impl ClusterMap {
             ShardIndex::all().filter(|other| *other != index).filter_map(holder).collect();
         let space = |target| u64::from(has_space(target));
         let (_, to) = self.substitutes(&others, &[index], space, row.id.counter)?.first().copied()?;
-        let on_destination = self.node_of(to).and_then(|node| on.get(&node)).copied().unwrap_or(0);
+        let on_destination =
+            self.node_of(to).and_then(|node| shards_per_node.get(&node)).copied().unwrap_or(0);
         colocated_shards(index).is_none_or(|colocated| on_destination + 1 < colocated).then_some((index, to))
     }
 }

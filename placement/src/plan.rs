@@ -323,8 +323,8 @@ impl<'a> Table<'a> {
 
     /// Whether a slot going from one target to another lowers the worse of the two loads by more than the tolerance.
     fn improves_balance(&self, from: usize, to: usize) -> bool {
-        let then = self.load[to] + 1;
-        self.cmp_load((to, then + then / BALANCE_TOLERANCE_DIVISOR), (from, self.load[from])).is_lt()
+        let new_load = self.load[to] + 1;
+        self.cmp_load((to, new_load + new_load / BALANCE_TOLERANCE_DIVISOR), (from, self.load[from])).is_lt()
     }
 
     /// Compares slots per weight.

@@ -41,21 +41,21 @@ impl<'a> Ranking<'a> {
 
     fn insert(&mut self, number: usize, slots: u64) {
         let target = &self.domains.targets[number];
-        let equals = self.by_load.entry(load(slots, target.weight)).or_default();
-        self.positions[number] = equals.len();
-        equals.push((target.id, number as u32));
+        let same_load = self.by_load.entry(load(slots, target.weight)).or_default();
+        self.positions[number] = same_load.len();
+        same_load.push((target.id, number as u32));
     }
 
     /// An open target has got one more than so many slots.
     pub(crate) fn add_slot(&mut self, number: usize, slots: u64) {
         let before = load(slots, self.domains.targets[number].weight);
-        if let Some(equals) = self.by_load.get_mut(&before) {
-            let place = self.positions[number];
-            equals.swap_remove(place);
-            if let Some((_, moved)) = equals.get(place) {
-                self.positions[*moved as usize] = place;
+        if let Some(same_load) = self.by_load.get_mut(&before) {
+            let position = self.positions[number];
+            same_load.swap_remove(position);
+            if let Some((_, moved)) = same_load.get(position) {
+                self.positions[*moved as usize] = position;
             }
-            if equals.is_empty() {
+            if same_load.is_empty() {
                 self.by_load.remove(&before);
             }
         }
@@ -66,16 +66,16 @@ impl<'a> Ranking<'a> {
     pub(crate) fn draw(&mut self, group: usize) {
         self.candidates.clear();
         let row = mix(&[group as u64]);
-        for (load, equals) in (0..).zip(self.by_load.values()) {
+        for (load, same_load) in (0..).zip(self.by_load.values()) {
             let missing = CANDIDATES_PER_ROW.saturating_sub(self.candidates.len());
             // Draws are spread evenly: about as many as are missing are below this.
-            let max_draw = match equals.len() > missing {
-                true => u64::MAX / equals.len() as u64 * missing as u64,
+            let max_draw = match same_load.len() > missing {
+                true => u64::MAX / same_load.len() as u64 * missing as u64,
                 false => u64::MAX,
             };
-            let drawn = equals.iter().map(|&(id, number)| (load, mix_in(row, id.0.into()), number));
+            let drawn = same_load.iter().map(|&(id, number)| (load, mix_in(row, id.0.into()), number));
             self.candidates.extend(drawn.filter(|(_, draw, _)| *draw <= max_draw));
-            if equals.len() >= missing {
+            if same_load.len() >= missing {
                 break;
             }
         }

@@ -152,8 +152,8 @@ mod tests {
         let neighbor = map.home(&stripe(), ShardIndex::new(4).unwrap()).unwrap();
         assert_ne!(home, neighbor);
         let overrides = vec![Override { index: ShardIndex::new(3).unwrap(), target: neighbor }];
-        let standing = map.redundancy(&StripeRow { overrides, ..stripe() });
-        assert_eq!((standing.missing, standing.misplaced, standing.survives), (0, 1, Some(3)));
-        assert!(!standing.is_full());
+        let redundancy = map.redundancy(&StripeRow { overrides, ..stripe() });
+        assert_eq!((redundancy.missing, redundancy.misplaced, redundancy.survives), (0, 1, Some(3)));
+        assert!(!redundancy.is_full());
     }
 }

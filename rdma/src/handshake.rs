@@ -326,12 +326,12 @@ mod tests {
         let (mut sealer, mut opener, mut record) = (initiator.sealer, acceptor.opener, Vec::new());
         sealer.seal([&b"only for the right"[..]], usize::MAX, &mut record);
         assert!(record.starts_with(&[23, 3, 3]), "a TLS application data record");
-        let mut heard = [0; 18];
-        let received = opener.fetch_keys(&mut heard, |into| {
+        let mut plaintext = [0; 18];
+        let received = opener.fetch_keys(&mut plaintext, |into| {
             into[..record.len()].copy_from_slice(&record);
             Ok(record.len())
         });
-        assert_eq!((received.unwrap(), &heard), (18, b"only for the right"));
+        assert_eq!((received.unwrap(), &plaintext), (18, b"only for the right"));
     }
 
     /// The handshake of release be64bb09, which neither sets nor reads the TLS flag.

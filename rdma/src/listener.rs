@@ -80,17 +80,17 @@ impl Listener {
         if !domain.supports(at.provider()) {
             return Err(ListenError::WrongProvider { endpoint: at.provider() });
         }
-        let (mut socket, mut rejected) = (None, io::Error::from(io::ErrorKind::AddrNotAvailable));
+        let (mut socket, mut last_error) = (None, io::Error::from(io::ErrorKind::AddrNotAvailable));
         for endpoint in at.resolve_for_listen().await.map_err(failed)? {
             match Socket::bind(&domain, &endpoint).await {
                 Ok(bound) => {
                     socket = Some(bound);
                     break;
                 }
-                Err(error) => rejected = error,
+                Err(error) => last_error = error,
             }
         }
-        let socket = socket.ok_or_else(|| failed(rejected))?;
+        let socket = socket.ok_or_else(|| failed(last_error))?;
         let endpoint = at.with_port_of(match &socket {
             Socket::Tcp(listener) => Endpoint::Tcp(listener.local_addr().map_err(failed)?),
             Socket::Shm(..) => at.clone(),
@@ -209,11 +209,11 @@ async fn accept_all(domain: Domain, mut socket: Socket, deliver: mpsc::Sender<In
         let (domain, deliver, peer) = (domain.clone(), deliver.clone(), unauthenticated.admit());
         let limiter = Arc::clone(&limiter);
         tokio::spawn(async move {
-            let greeted = timeout(HANDSHAKE_DEADLINE.scaled(), async {
+            let authenticated = timeout(HANDSHAKE_DEADLINE.scaled(), async {
                 if stream.is_probe().await { Ok(None) } else { handshake(domain, stream).await.map(Some) }
             });
             let delivered = peer.unless_evicted(async {
-                match greeted.await {
+                match authenticated.await {
                     Ok(Ok(Some(incoming))) => {
                         drop(deliver.send(incoming).await);
                         None
@@ -228,9 +228,9 @@ async fn accept_all(domain: Domain, mut socket: Socket, deliver: mpsc::Sender<In
             });
             let too_many = || Some("evicted: too many unauthenticated connections".to_owned());
             if let Some(reason) = delivered.await.unwrap_or_else(too_many)
-                && let Some(left_out) = limiter.lock().admit(&reason, Instant::now())
+                && let Some(suppressed) = limiter.lock().admit(&reason, Instant::now())
             {
-                tracing::warn!(why = reason, left_out, "rejected a fabric connection");
+                tracing::warn!(why = reason, left_out = suppressed, "rejected a fabric connection");
             }
         });
     }
@@ -355,8 +355,8 @@ impl Incoming {
     /// Says no.
     pub async fn reject(self) {
         let rejected = self.stream.reject(self.domain.local(), &self.session.key);
-        let limiter = timeout(HANDSHAKE_DEADLINE.scaled(), rejected);
-        if let Ok(Err(error)) = limiter.await {
+        let sent = timeout(HANDSHAKE_DEADLINE.scaled(), rejected);
+        if let Ok(Err(error)) = sent.await {
             tracing::debug!(%error, "failed to send the rejection to the peer");
         }
     }

@@ -53,15 +53,15 @@ impl Port {
             let gid: Ipv6Addr = read_attribute(&format!("gids/{index}")).parse().ok()?;
             (!gid.is_unspecified()).then(|| (gid, read_attribute(&format!("gid_attrs/types/{index}"))))
         });
-        let of_gid = |index: &String| {
+        let gid_interface = |index: &String| {
             Some(read_attribute(&format!("gid_attrs/ndevs/{index}"))).filter(|it| !it.is_empty())
         };
         // A card with several ports has an interface for each, which counts them from 0.
         let is_of_port = |interface: &&String| {
-            let counted = text(&format!("device/net/{interface}/dev_port")).parse::<u32>();
-            counted.is_ok_and(|counted| number.parse() == Ok(counted + 1))
+            let dev_port = text(&format!("device/net/{interface}/dev_port")).parse::<u32>();
+            dev_port.is_ok_and(|dev_port| number.parse() == Ok(dev_port + 1))
         };
-        let of_card = || {
+        let device_interface = || {
             let interfaces = list_dir(&dir.join("device/net"));
             interfaces.iter().find(is_of_port).or(interfaces.first()).cloned()
         };
@@ -74,7 +74,7 @@ impl Port {
             is_active: read_attribute("state").ends_with("ACTIVE"),
             // -1: there is only one.
             numa_node: text("device/numa_node").parse().ok(),
-            interface: gid_indexes.iter().find_map(of_gid).or_else(of_card),
+            interface: gid_indexes.iter().find_map(gid_interface).or_else(device_interface),
             gids: gids.collect(),
         }
     }
@@ -135,10 +135,10 @@ fn list_dir(dir: &Path) -> Vec<String> {
 #[cfg(test)]
 pub(crate) fn mock_sysfs(files: &[(&str, &str)]) -> tempfile::TempDir {
     let root = tempfile::tempdir().unwrap();
-    for (path, read_trimmed) in files {
+    for (path, contents) in files {
         let path = root.path().join(path);
         fs::create_dir_all(path.parent().unwrap()).unwrap();
-        fs::write(path, read_trimmed).unwrap();
+        fs::write(path, contents).unwrap();
     }
     root
 }

@@ -154,14 +154,14 @@ fn sort_by_route(
     rotation: usize,
     route_to: impl Fn(&Endpoint) -> Route,
 ) -> Vec<Endpoint> {
-    let mut known: Vec<_> = endpoints.into_iter().map(|endpoint| (route_to(&endpoint), endpoint)).collect();
-    for alternatives in known.chunk_by_mut(|(_, a), (_, b)| a.provider() == b.provider()) {
+    let mut routed: Vec<_> = endpoints.into_iter().map(|endpoint| (route_to(&endpoint), endpoint)).collect();
+    for alternatives in routed.chunk_by_mut(|(_, a), (_, b)| a.provider() == b.provider()) {
         alternatives.sort_by_key(|(route, _)| *route);
         for equals in alternatives.chunk_by_mut(|(a, _), (b, _)| a == b) {
             equals.rotate_left(rotation % equals.len());
         }
     }
-    known.into_iter().map(|(_, endpoint)| endpoint).collect()
+    routed.into_iter().map(|(_, endpoint)| endpoint).collect()
 }
 
 fn addresses_of(interface: &str) -> Vec<IpAddr> {

@@ -135,8 +135,8 @@ impl Fabric {
     ) -> Result<Vec<ListenEndpoint>, SelectionError> {
         let providers = self.providers()?;
         let mut endpoints = Vec::new();
-        for place in addresses {
-            match ListenSpec::parse(place, &rails)? {
+        for address in addresses {
+            match ListenSpec::parse(address, &rails)? {
                 ListenSpec::Endpoint(endpoint) => {
                     let provider = endpoint.provider();
                     if let Self::Only(fabric) = self
@@ -244,7 +244,7 @@ mod tests {
     use super::*;
 
     fn endpoints(fabric: &str, addresses: &[&str]) -> Result<Vec<String>, SelectionError> {
-        let addresses: Vec<String> = addresses.iter().map(|place| (*place).to_owned()).collect();
+        let addresses: Vec<String> = addresses.iter().map(|address| (*address).to_owned()).collect();
         let endpoints = fabric.parse::<Fabric>()?.endpoints(&addresses)?;
         Ok(endpoints
             .iter()

@@ -55,9 +55,9 @@ mod tests {
 
     #[test]
     fn healthy_targets_are_omitted() {
-        let is_lagging = Backlog { waiting: 3, error: "connection refused".into(), ..Backlog::default() };
+        let lagging = Backlog { waiting: 3, error: "connection refused".into(), ..Backlog::default() };
         let fine = Backlog { delivered_below: 7, ..Backlog::default() };
-        let backlogs = BTreeMap::from([("audit".to_owned(), is_lagging), ("fine".to_owned(), fine)]);
+        let backlogs = BTreeMap::from([("audit".to_owned(), lagging), ("fine".to_owned(), fine)]);
         let expected = "events for \"audit\": 3 pending, 0 dropped; delivery is failing: connection refused";
         assert_eq!(to_text(&backlogs), [expected]);
         assert_eq!(as_json(&backlogs)["audit"]["waiting"], 3);

@@ -103,13 +103,13 @@ mod tests {
             targets: [(NodeId(1), vec![target(1)]), (NodeId(2), vec![target(2)])].into(),
             ..ClusterStatus::default()
         };
-        let unheard = |ms, reports_disks| {
+        let silent = |ms, reports_disks| {
             let found = silent_nodes(&status, Duration::from_millis(ms), reports_disks);
             found.into_iter().map(|node| node.0).collect::<Vec<_>>()
         };
-        assert_eq!(unheard(500, true), [2, 3, 4]);
-        assert_eq!(unheard(500, false), [2, 4]);
-        assert_eq!(unheard(1000, true), [3, 4]);
+        assert_eq!(silent(500, true), [2, 3, 4]);
+        assert_eq!(silent(500, false), [2, 4]);
+        assert_eq!(silent(1000, true), [3, 4]);
         assert!(offline_disks(&reconcile(status.clone())).is_empty());
     }
 

@@ -12,8 +12,8 @@ pub async fn fetch(metadata: &Metadata) -> Result<Option<Locations>, ReportError
 
 /// A line of `tenfour status` while a group moves.
 pub fn to_text(locations: Option<&Locations>) -> Option<String> {
-    let GroupMove { group, from, to, is_cancelled: is_given_up } = locations?.current.as_ref()?;
-    Some(if *is_given_up {
+    let GroupMove { group, from, to, is_cancelled } = locations?.current.as_ref()?;
+    Some(if *is_cancelled {
         format!("the move of metadata group {group} was cancelled: removing replica {to} from it")
     } else {
         format!("metadata group {group} is moving from replica {from} to replica {to}")
@@ -36,8 +36,8 @@ mod tests {
     #[test]
     fn move_is_reported_while_in_progress() {
         assert_eq!((to_text(None), as_json(None)), (None, Value::Null));
-        let current = |is_given_up| {
-            let current = GroupMove { group: MetaGroupId(2), from: 1, to: 4, is_cancelled: is_given_up };
+        let current = |is_cancelled| {
+            let current = GroupMove { group: MetaGroupId(2), from: 1, to: 4, is_cancelled };
             Locations { current: Some(current), ..Locations::default() }
         };
         let text = to_text(Some(&current(false))).unwrap();

@@ -114,12 +114,12 @@ mod tests {
             voters_current: 2,
             voters_behind: 1,
         };
-        let words = json!({
+        let expected = json!({
             "group": MetaGroupId(2).to_string(), "leader": "meta-3", "term": 7, "applied": 9, "may_lose": 0,
             "voters": "2 of 3, 1 catching up", "group_id": 2, "leader_id": 3, "voters_total": 3, "voters_there": 2, "voters_behind": 1,
         });
-        assert_eq!(group.as_json(), words);
-        let without = MetadataGroup { leader: None, ..group }.as_json();
-        assert_eq!((&without["leader"], &without["leader_id"]), (&json!("NONE"), &Value::Null));
+        assert_eq!(group.as_json(), expected);
+        let leaderless = MetadataGroup { leader: None, ..group }.as_json();
+        assert_eq!((&leaderless["leader"], &leaderless["leader_id"]), (&json!("NONE"), &Value::Null));
     }
 }

@@ -110,17 +110,17 @@ impl Health {
 
     /// The health of a cluster whose stripes are all where their placement groups say.
     pub fn new(status: ClusterStatus, silent_nodes: BTreeSet<NodeId>, metadata: MetadataStatus) -> Self {
-        let mut served = effective_map(&status);
-        let silent = served.nodes.iter_mut().filter(|(id, _)| silent_nodes.contains(id));
+        let mut effective = effective_map(&status);
+        let silent = effective.nodes.iter_mut().filter(|(id, _)| silent_nodes.contains(id));
         silent.for_each(|(_, node)| node.state = NodeState::Down);
         Self {
-            tolerance: served.tolerance(),
+            tolerance: effective.tolerance(),
             stripes: StripeRedundancy { complete: true, counts_exact: true, ..StripeRedundancy::default() },
             unavailable_groups: Vec::new(),
             events: BTreeMap::new(),
             status,
             silent_nodes,
-            effective_map: served,
+            effective_map: effective,
             metadata,
         }
     }
@@ -160,9 +160,9 @@ async fn await_heartbeats(
         // Measured before the query, so that a slow response cannot make an old heartbeat count.
         let waited = start.elapsed();
         let status = cluster_status(metadata).await?;
-        let unheard = silent_nodes(&status, waited + budget.heartbeat_age, metadata.level() > Level::FIRST);
-        if unheard.is_empty() || waited > budget.responses {
-            return Ok((status, unheard));
+        let silent = silent_nodes(&status, waited + budget.heartbeat_age, metadata.level() > Level::FIRST);
+        if silent.is_empty() || waited > budget.responses {
+            return Ok((status, silent));
         }
         sleep(HEARTBEAT_POLL.scaled()).await;
     }

@@ -107,11 +107,11 @@ pub async fn drain(metadata: &Metadata, node: NodeId, force: bool) -> Result<Str
     let mut without = (*map).clone();
     let targets = without.targets.values_mut().filter(|target| target.node == node);
     targets.for_each(|target| target.state = TargetState::Draining);
-    let (now, then) = (planned_node_tolerance(&map), planned_node_tolerance(&without));
-    if then < now && !force {
+    let (now, after) = (planned_node_tolerance(&map), planned_node_tolerance(&without));
+    if after < now && !force {
         return Err(needs_override(format!(
             "without node {number}, some objects would survive the loss of {} nodes instead of {}: add a node first",
-            then.map_or("no more".to_owned(), |more| more.to_string()),
+            after.map_or("no more".to_owned(), |more| more.to_string()),
             now.unwrap_or(0)
         )));
     }
@@ -141,8 +141,8 @@ pub async fn replace(metadata: &Metadata, old: NodeId, new: NodeId) -> Result<St
     }
     let share = map.slots_referencing(&targets_of(&map, old)) as u64;
     let bytes = stored_bytes(metadata).await? / (slots(&map) as u64).max(1) * share;
-    let heirs = map.targets.values().filter(|target| target.node == new);
-    let capacity_bytes = heirs.map(|target| u64::from(target.weight) << 30).sum::<u64>();
+    let new_targets = map.targets.values().filter(|target| target.node == new);
+    let capacity_bytes = new_targets.map(|target| u64::from(target.weight) << 30).sum::<u64>();
     if bytes > capacity_bytes / 100 * FILL_PERCENT_MAX {
         return Err(NodeActionError::Impossible(format!(
             "node {} has a capacity of {}, but node {} holds {}",
@@ -301,7 +301,7 @@ mod tests {
 
     #[test]
     fn down_node_is_not_leaving() {
-        let leaves = |state, target| {
+        let leaving = |state, target| {
             let node = Node { endpoints: Vec::new(), rack: "rack-1".to_owned(), state };
             let target = Target { node: NodeId(1), weight: 1, state: target };
             let map = ClusterMap {
@@ -311,8 +311,8 @@ mod tests {
             };
             is_leaving(&map, NodeId(1))
         };
-        assert!(!leaves(NodeState::Up, TargetState::Up) && !leaves(NodeState::Down, TargetState::Up));
-        assert!(leaves(NodeState::Out, TargetState::Up) && leaves(NodeState::Down, TargetState::Draining));
+        assert!(!leaving(NodeState::Up, TargetState::Up) && !leaving(NodeState::Down, TargetState::Up));
+        assert!(leaving(NodeState::Out, TargetState::Up) && leaving(NodeState::Down, TargetState::Draining));
     }
 
     #[test]

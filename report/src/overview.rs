@@ -72,7 +72,7 @@ impl Overview {
 
     /// For programs.
     pub fn as_json(&self) -> Value {
-        let Health { status, effective_map: served, stripes, tolerance, .. } = &self.health;
+        let Health { status, effective_map, stripes, tolerance, .. } = &self.health;
         let map = &status.map;
         let mut verdict = Verdict::new(&self.health);
         if self.backups.newest().is_none() {
@@ -86,7 +86,7 @@ impl Overview {
             "epoch": map.epoch.0,
             "level": self.level.level,
             "groups": map.groups.len(),
-            "groups_at_full_width": served.groups_at_full_width(),
+            "groups_at_full_width": effective_map.groups_at_full_width(),
             "nodes_that_may_be_lost": tolerance.map(|tolerance| tolerance.nodes),
             "disks_that_may_be_lost": tolerance.map(|tolerance| tolerance.disks),
             "metadata_replicas_that_may_be_lost": self.health.tolerated_replica_failures(),

@@ -37,18 +37,18 @@ impl RemainingMoves {
     }
 
     async fn build(metadata: &Metadata, map: &ClusterMap, stored: Option<u64>) -> Result<Self, ReportError> {
-        let (moving, pending_nodes) = (map.slots_moving(), next_moves(map, 0).remaining);
-        if moving + pending_nodes == 0 {
+        let (moving, waiting) = (map.slots_moving(), next_moves(map, 0).remaining);
+        if moving + waiting == 0 {
             return Ok(Self::default());
         }
-        let rebalancing = pace_and_rate(metadata).await?;
+        let rebalancing = fetch_rates(metadata).await?;
         let slots = (map.groups.len() * TOTAL_SHARDS).max(1) as u64;
         let stored = match stored {
             Some(stored) => stored,
             None => stored_bytes(metadata).await?,
         };
-        let bytes = stored / slots * (moving + pending_nodes) as u64;
-        Ok(Self { moving, waiting: pending_nodes, bytes, rebalancing })
+        let bytes = stored / slots * (moving + waiting) as u64;
+        Ok(Self { moving, waiting, bytes, rebalancing })
     }
 
     /// How long it takes at the rate of the last minute; `None` when that is not known.
@@ -90,7 +90,7 @@ impl RemainingMoves {
 }
 
 /// The operator's pace and the measured rate: unknown until the whole cluster has the level that has them.
-pub async fn pace_and_rate(metadata: &Metadata) -> Result<Rebalancing, ReportError> {
+pub async fn fetch_rates(metadata: &Metadata) -> Result<Rebalancing, ReportError> {
     match metadata.cluster_query(ClusterQuery::Rebalancing).await {
         Ok(ClusterResponse::Rebalancing(rebalancing)) => Ok(rebalancing),
         Ok(_) | Err(MetadataError::Level { .. }) => Ok(Rebalancing::default()),

@@ -24,8 +24,8 @@ pub fn seconds_left(status: &ClusterStatus) -> Option<u64> {
         return Some(0);
     }
     let shard_bytes = all.bytes_rebuilt.checked_div(all.shards_rebuilt)?;
-    let paces = status.repair.values().filter(|each| each.shards_left > 0 && each.bytes_per_second > 0);
-    let average_rate = all.bytes_per_second.checked_div(paces.count() as u64)?;
+    let active = status.repair.values().filter(|each| each.shards_left > 0 && each.bytes_per_second > 0);
+    let average_rate = all.bytes_per_second.checked_div(active.count() as u64)?;
     let seconds = |each: &RepairProgress| {
         // One that is between two rounds will do as the others do.
         let rate = if each.bytes_per_second > 0 { each.bytes_per_second } else { average_rate };

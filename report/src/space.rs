@@ -176,12 +176,9 @@ mod tests {
         ];
         let status =
             ClusterStatus { map: Arc::new(map), targets: targets.into(), ..ClusterStatus::default() };
-        let words = to_text(&status);
-        assert!(
-            words.starts_with("space: 7.1 % of 14GiB used, room for about 9.1GiB of objects;"),
-            "{words}"
-        );
-        assert!(words.ends_with(", t3 of n2: 12.5 %"), "{words}");
+        let text = to_text(&status);
+        assert!(text.starts_with("space: 7.1 % of 14GiB used, room for about 9.1GiB of objects;"), "{text}");
+        assert!(text.ends_with(", t3 of n2: 12.5 %"), "{text}");
         assert_eq!(SpaceUsage::for_node(&status, NodeId(2)).capacity_bytes, 104 * gib);
         assert!(to_text(&ClusterStatus::default()).contains("no disk"));
     }
@@ -220,7 +217,7 @@ mod tests {
         assert_eq!(object_bytes_left(&full), ObjectSpace { all: 0, at_full_width: 0 });
         assert!(to_text(&full).contains("NO space for objects"), "{}", to_text(&full));
         let five_full = std::array::from_fn(|node| if node < 5 { 635 } else { 0 });
-        let words = to_text(&status(&map, five_full));
-        assert!(words.contains("of objects, 0B of it at full width"), "{words}");
+        let text = to_text(&status(&map, five_full));
+        assert!(text.contains("of objects, 0B of it at full width"), "{text}");
     }
 }

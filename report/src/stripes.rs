@@ -127,9 +127,9 @@ impl StripeRedundancy {
     ) -> Self {
         let query = |after| IndexQuery::StripesWithOverrides { after, limit: ROWS_PER_QUERY };
         let misplaced = Self::count(metadata, map, groups, query, misplaced_timeout).await;
-        let is_whole = map.groups_at_full_width() == map.groups.len();
-        if is_whole || full_scan_timeout.is_zero() {
-            return Self { stripes: None, counts_exact: is_whole && misplaced.complete, ..misplaced };
+        let is_full_width = map.groups_at_full_width() == map.groups.len();
+        if is_full_width || full_scan_timeout.is_zero() {
+            return Self { stripes: None, counts_exact: is_full_width && misplaced.complete, ..misplaced };
         }
         let query = |after| IndexQuery::Stripes { after, limit: ROWS_PER_QUERY };
         let all = Self::count(metadata, map, groups, query, full_scan_timeout).await;
@@ -183,17 +183,17 @@ impl StripeRedundancy {
 }
 
 /// A line of `tenfour status`.
-pub fn to_text(width: &StripeRedundancy) -> String {
-    let total = width.stripes.map_or(String::new(), |stripes| format!(" of {stripes}"));
-    let worst = match (width.below, width.unreadable, width.worst) {
+pub fn to_text(redundancy: &StripeRedundancy) -> String {
+    let total = redundancy.stripes.map_or(String::new(), |stripes| format!(" of {stripes}"));
+    let worst = match (redundancy.below, redundancy.unreadable, redundancy.worst) {
         (0, ..) => String::new(),
         (_, 0, Some(Tolerance { nodes, disks })) => {
             format!("; the worst survives the loss of {nodes} more nodes or {disks} more disks")
         }
         (_, unreadable, _) => format!("; {unreadable} of them cannot be read now"),
     };
-    let rest = if width.counts_exact { "" } else { " (not all stripes were counted)" };
-    format!("stripes below full width: {}{total}{worst}{rest}", width.below)
+    let rest = if redundancy.counts_exact { "" } else { " (not all stripes were counted)" };
+    format!("stripes below full width: {}{total}{worst}{rest}", redundancy.below)
 }
 
 #[cfg(test)]

@@ -48,10 +48,10 @@ async fn fetch_for(
     buckets: Vec<&Bucket>,
 ) -> Result<Option<Vec<BucketUsageReport>>, ReportError> {
     let ids: Vec<BucketId> = buckets.iter().map(|bucket| bucket.id).collect();
-    let held = |(bucket, used): (&Bucket, Usage)| {
+    let to_report = |(bucket, used): (&Bucket, Usage)| {
         let quota = Quota::from_settings(&config.settings_of(bucket.id));
         BucketUsageReport { bucket: bucket.clone(), used, quota }
     };
     let used = metadata.usage(&ids).await?;
-    Ok(used.map(|used| buckets.into_iter().zip(used).map(held).collect()))
+    Ok(used.map(|used| buckets.into_iter().zip(used).map(to_report).collect()))
 }

@@ -104,7 +104,7 @@ fn describe_taken_out(map: &ClusterMap) -> Vec<String> {
 }
 
 fn check_nodes(health: &Health) -> Finding {
-    let Health { status, effective_map: served, tolerance, .. } = health;
+    let Health { status, effective_map, tolerance, .. } = health;
     let map = &status.map;
     if map.groups.is_empty() {
         let text = "No placement groups exist yet: once all nodes have registered, create them with `tenfour admin lay-groups`.";
@@ -112,7 +112,7 @@ fn check_nodes(health: &Health) -> Finding {
     }
     let is_member = |id: &NodeId| !matches!(state_of(map, *id), "waiting" | "empty" | "out");
     let members: Vec<NodeId> = map.nodes.keys().copied().filter(is_member).collect();
-    let is_down = |id: &NodeId| served.nodes.get(id).is_some_and(|node| node.state == NodeState::Down);
+    let is_down = |id: &NodeId| effective_map.nodes.get(id).is_some_and(|node| node.state == NodeState::Down);
     let down: Vec<NodeId> = members.iter().copied().filter(is_down).collect();
     let (out, removed) = (offline_disks(status).len(), taken_out(map));
     let planned = map.planned_tolerance().unwrap_or_default();

@@ -20,9 +20,9 @@ impl Backoff {
 
     /// The next pause: at least half of what it can be, and the rest by chance, which is any number.
     pub fn next_delay(&mut self, random: u32) -> Duration {
-        let longest: Duration = self.next;
-        self.next = (longest * 2).min(self.max);
-        longest / 2 + jitter(longest / 2, random)
+        let limit: Duration = self.next;
+        self.next = (limit * 2).min(self.max);
+        limit / 2 + jitter(limit / 2, random)
     }
 
     /// An attempt succeeded: the next pause is the first again.

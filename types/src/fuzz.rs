@@ -62,20 +62,20 @@ pub fn rdma_token(bytes: &[u8]) -> bool {
         true
     });
     let lines = text.lines().filter_map(|line| line.split_once(": "));
-    let words: Vec<(&str, String)> = lines.map(|(name, value)| (name, value.to_owned())).collect();
-    let connect = Connect::from_headers(&words[..]).is_ok_and(|read| {
+    let headers: Vec<(&str, String)> = lines.map(|(name, value)| (name, value.to_owned())).collect();
+    let connect = Connect::from_headers(&headers[..]).is_ok_and(|read| {
         assert_eq!(Connect::from_headers(&read.to_headers()[..]), Ok(read));
         true
     });
-    let connected = Connected::from_headers(&words[..]).is_ok_and(|read| {
+    let connected = Connected::from_headers(&headers[..]).is_ok_and(|read| {
         assert_eq!(Connected::from_headers(&read.to_prepare_headers()[..]), Ok(read));
         true
     });
-    let prepare = Prepare::from_headers(&words[..]).is_ok_and(|read| {
+    let prepare = Prepare::from_headers(&headers[..]).is_ok_and(|read| {
         assert_eq!(Prepare::from_headers(&read.to_headers()[..]), Ok(read));
         true
     });
-    let ready = Ready::from_headers(&words[..]).is_ok_and(|read| {
+    let ready = Ready::from_headers(&headers[..]).is_ok_and(|read| {
         assert_eq!(Ready::from_headers(&read.to_headers()[..]), Ok(read));
         true
     });
@@ -151,7 +151,7 @@ mod tests {
         let fetcher = Hello { will_store: false, ..hello.clone() };
         let (request, shards) = (4, vec![shard(0), shard(13)]);
         let fetch = ToNode::Fetch { request, shard: shard(2), offset: 16 << 10, bytes: 5000, into: remote };
-        let by = ToNode::FetchAtEpoch {
+        let fetch_at_epoch = ToNode::FetchAtEpoch {
             epoch: Epoch(9),
             request,
             shard: shard(2),
@@ -181,7 +181,7 @@ mod tests {
             ("hello", hello.to_bytes()),
             ("hello-of-a-fetcher", fetcher.to_bytes()),
             ("fetch", fetch.to_bytes()),
-            ("fetch-by", by.to_bytes()),
+            ("fetch-by", fetch_at_epoch.to_bytes()),
             ("fetch-unverified", unverified.to_bytes()),
             ("compute", compute.to_bytes()),
             ("verify", ToNode::Verify { request, shards }.to_bytes()),
@@ -267,8 +267,8 @@ mod tests {
         let dc = DcDescriptor { address, bytes, key, lid: 0, target: 0x12ab, gid: Some(gid), appended: None };
         let longer = DcDescriptor { appended: Some((address, 1 << 20)), ..dc };
         let rc = RcToken { session, address, bytes: 1 << 20, key };
-        let lines = |words: HeaderList| {
-            let lines = words.iter().map(|(name, value)| format!("{name}: {value}\n"));
+        let lines = |headers: HeaderList| {
+            let lines = headers.iter().map(|(name, value)| format!("{name}: {value}\n"));
             lines.collect::<String>().into_bytes()
         };
         let (cookie, op, target) = (0xdead_beef, Op::Put, "/bucket/a%20key".to_owned());

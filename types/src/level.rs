@@ -140,7 +140,7 @@ mod tests {
     #[test]
     fn appended_variants_belong_to_later_levels() {
         let all = [Sample::Old { long: [u64::MAX; 8] }, Sample::Newer(vec![9; 99]), Sample::Newest];
-        let levels = |grown: VariantCounts| all.each_ref().map(|value| grown.level_of(value).0);
+        let levels = |counts: VariantCounts| all.each_ref().map(|value| counts.level_of(value).0);
         assert_eq!(levels(VariantCounts(&[3])), [1, 1, 1]);
         assert_eq!(levels(VariantCounts(&[1])), [1, 2, 2]);
         assert_eq!(levels(VariantCounts(&[1, 2])), [1, 2, 3]);

@@ -51,16 +51,16 @@ mod tests {
         let (mut limiter, start) = (LogLimiter::default(), Instant::now());
         // Twenty times a second for three minutes.
         let times = (0..3_600u64).map(|i| start + Duration::from_millis(50 * i));
-        let last: Vec<u64> = times.filter_map(|now| limiter.admit("wrong key", now)).collect();
-        assert_eq!(last, [0, 1_199, 1_199]);
+        let suppressed: Vec<u64> = times.filter_map(|now| limiter.admit("wrong key", now)).collect();
+        assert_eq!(suppressed, [0, 1_199, 1_199]);
         assert_eq!(limiter.admit("another", start), Some(0), "each line by itself");
     }
 
     #[test]
     fn distinct_lines_are_also_limited() {
         let (mut limiter, start) = (LogLimiter::default(), Instant::now());
-        let last = (0..10_000).filter(|line| limiter.admit(&format!("{line}"), start).is_some()).count();
-        assert_eq!(last, TRACKED_LINES_MAX + 1);
+        let logged = (0..10_000).filter(|line| limiter.admit(&format!("{line}"), start).is_some()).count();
+        assert_eq!(logged, TRACKED_LINES_MAX + 1);
         assert_eq!(limiter.admit("0", start + REPEAT_INTERVAL), Some(0));
         assert_eq!(limiter.admit("new", start + REPEAT_INTERVAL), Some(0), "old ones are forgotten");
     }

@@ -25,8 +25,8 @@ impl Histogram {
     /// It took so long once more.
     pub fn record(&self, duration: Duration) {
         let nanos = u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX);
-        let place = BOUNDS_MICROS.partition_point(|bound| bound * 1000 < nanos);
-        if let Some(count) = self.counts.get(place) {
+        let bucket = BOUNDS_MICROS.partition_point(|bound| bound * 1000 < nanos);
+        if let Some(count) = self.counts.get(bucket) {
             count.fetch_add(1, Ordering::Relaxed);
         }
         self.nanos.fetch_add(nanos, Ordering::Relaxed);
@@ -67,12 +67,12 @@ impl HistogramSnapshot {
 
     /// Within how many seconds such a part of all was done, 0.99 for 99 of 100: as near as the bounds tell, and never more than the last one.
     pub fn quantile(&self, fraction: f64) -> Option<f64> {
-        let requested = self.count() as f64 * fraction;
+        let rank = self.count() as f64 * fraction;
         let (mut below, mut from) = (0.0, 0);
         for (count, bound) in self.counts.iter().zip(BOUNDS_MICROS) {
             let in_bucket = *count as f64;
-            if in_bucket > 0.0 && below + in_bucket >= requested {
-                let within = (requested - below) / in_bucket;
+            if in_bucket > 0.0 && below + in_bucket >= rank {
+                let within = (rank - below) / in_bucket;
                 return Some((from as f64 + (bound - from) as f64 * within) / 1e6);
             }
             (below, from) = (below + in_bucket, bound);

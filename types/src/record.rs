@@ -165,7 +165,7 @@ impl Stamp {
     /// Writes the stamp over the first bytes of a record; `false` when there are fewer than [`STAMP_BYTES`].
     #[must_use]
     pub fn write(&self, crc64: impl Fn(&[u8]) -> u64, record: &mut [u8]) -> bool {
-        let Some(place) = record.first_chunk_mut::<STAMP_BYTES>() else { return false };
+        let Some(dest) = record.first_chunk_mut::<STAMP_BYTES>() else { return false };
         let mut stamp = [0; STAMP_BYTES];
         put(&mut stamp, 0, &STAMP_MAGIC);
         put(&mut stamp, 4, &u16::from(VERSION).to_le_bytes());
@@ -174,7 +174,7 @@ impl Stamp {
         put(&mut stamp, 24, &self.record_bytes.to_le_bytes());
         put(&mut stamp, 28, &self.offset.to_le_bytes());
         write_crc(&mut stamp, crc64);
-        *place = stamp;
+        *dest = stamp;
         true
     }
 
@@ -210,8 +210,8 @@ impl Stamp {
 
 /// Copies `bytes` to `out[at..]`; what does not fit is dropped, which the callers' fixed offsets rule out.
 fn put(out: &mut [u8], at: usize, bytes: &[u8]) {
-    for (place, byte) in out.iter_mut().skip(at).zip(bytes) {
-        *place = *byte;
+    for (dest, byte) in out.iter_mut().skip(at).zip(bytes) {
+        *dest = *byte;
     }
 }
 

@@ -172,10 +172,10 @@ impl Attributes {
 
     /// Whether the version may be deleted at a time, by someone who bypasses governance or not.
     pub fn is_deletable(&self, now_ms: u64, bypass: bool) -> bool {
-        let is_free = |retention: Retention| {
+        let allows_delete = |retention: Retention| {
             retention.until_ms <= now_ms || (bypass && retention.mode == RetentionMode::Governance)
         };
-        !self.legal_hold && self.retention.is_none_or(is_free)
+        !self.legal_hold && self.retention.is_none_or(allows_delete)
     }
 
     /// Whether a retention may take the place of the one that is there.

@@ -98,8 +98,8 @@ fn violations(edges: &[Edge]) -> Vec<String> {
             (Some(allowed), _) if known(to) && !allowed.split(' ').any(|name| name == to) => {
                 found.push(format!("{from} must not depend on {to}"));
             }
-            (_, Some(rooms)) if !rooms.contains(&from.as_str()) => {
-                found.push(format!("{from} must not use {to}: only {} may", rooms.join(", ")));
+            (_, Some(users)) if !users.contains(&from.as_str()) => {
+                found.push(format!("{from} must not use {to}: only {} may", users.join(", ")));
             }
             _ if to == "tokio" && WITHOUT_TOKIO.contains(&from.as_str()) => {
                 found.push(format!("{from} must not use tokio"));

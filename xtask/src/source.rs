@@ -8,7 +8,7 @@ pub fn root() -> PathBuf {
 }
 
 /// Every file of the workspace with this ending: its path from the root, and its text.
-pub fn files(ending: &str) -> Vec<(String, String)> {
+pub fn files(extension_name: &str) -> Vec<(String, String)> {
     let mut found = Vec::new();
     let mut dirs = vec![root()];
     while let Some(dir) = dirs.pop() {
@@ -20,7 +20,7 @@ pub fn files(ending: &str) -> Vec<(String, String)> {
             let is_built = name == "node_modules" || (name == "target" && !dir.ends_with("src"));
             if entry.is_dir() && !is_built && !name.starts_with('.') && !name.starts_with("tenfour-data") {
                 dirs.push(entry);
-            } else if entry.extension().is_some_and(|extension| extension == ending) {
+            } else if entry.extension().is_some_and(|extension| extension == extension_name) {
                 let path = entry.strip_prefix(root()).expect("below the root").to_string_lossy().into_owned();
                 found.push((path, fs::read_to_string(&entry).expect("a readable file")));
             }

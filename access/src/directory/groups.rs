@@ -29,10 +29,10 @@ impl Directory {
     /// Makes a group.
     pub fn create_group(
         &self,
-        naming: EntitySpec<'_>,
+        spec: EntitySpec<'_>,
         creation: &CreationInfo,
     ) -> Result<(Changes, Group), IamError> {
-        let entity = naming.entity("groupName", LONG_NAME_MAX, "AGPA", creation)?;
+        let entity = spec.entity("groupName", LONG_NAME_MAX, "AGPA", creation)?;
         self.check_group_name_free(&entity.name)?;
         let group = Group { entity, ..Group::default() };
         Ok((Changes::put(&group)?, group))
@@ -57,20 +57,20 @@ impl Directory {
             names::check_path(path)?;
             path.clone_into(&mut group.entity.path);
         }
-        let before = group.entity.name.clone();
+        let old_name = group.entity.name.clone();
         if let Some(new_name) = new_name {
             names::check("newGroupName", new_name, LONG_NAME_MAX)?;
             new_name.clone_into(&mut group.entity.name);
         }
-        let is_other = key::<Group>(&before) != key::<Group>(&group.entity.name);
-        if !is_other {
+        let is_renamed = key::<Group>(&old_name) != key::<Group>(&group.entity.name);
+        if !is_renamed {
             return Changes::put(&group);
         }
         self.check_group_name_free(&group.entity.name)?;
-        let mut changes = Changes::default().and_remove::<Group>(&before).and_put(&group)?;
+        let mut changes = Changes::default().and_remove::<Group>(&old_name).and_put(&group)?;
         for member in self.members(self.group(name)?) {
             let mut member = member.clone();
-            member.groups.remove(&before.to_ascii_lowercase());
+            member.groups.remove(&old_name.to_ascii_lowercase());
             member.groups.insert(group.entity.name.to_ascii_lowercase());
             changes = changes.and_put(&member)?;
         }

@@ -77,18 +77,18 @@ impl SessionCache {
         session: &Session,
         identity: impl FnOnce() -> Option<Identity>,
     ) -> Option<Arc<Identity>> {
-        let known = || self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some((same, identity)) = known().get(&session.access_key)
-            && same == session
+        let cache = || self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some((cached, identity)) = cache().get(&session.access_key)
+            && cached == session
         {
             return Some(identity.clone());
         }
         let identity = Arc::new(identity()?);
-        let mut known = known();
-        if known.len() >= SESSIONS_MAX {
-            known.clear();
+        let mut cache = cache();
+        if cache.len() >= SESSIONS_MAX {
+            cache.clear();
         }
-        known.insert(session.access_key.clone(), (session.clone(), identity.clone()));
+        cache.insert(session.access_key.clone(), (session.clone(), identity.clone()));
         Some(identity)
     }
 }
@@ -130,8 +130,8 @@ impl Directory {
         for group in &user.groups {
             let Entry { document, compiled } = self.groups.get(group)?;
             let name = format!("group {}", document.entity.name);
-            let read = || self.compile_policies(&document.rights, &name);
-            policies.extend(compiled.get_or_init(&self.generation, read)?);
+            let compile = || self.compile_policies(&document.rights, &name);
+            policies.extend(compiled.get_or_init(&self.generation, compile)?);
         }
         let boundary = self.compile_boundary(user.boundary.as_deref())?;
         Some(Identity { policies, boundary, ..Identity::user(user) })
@@ -151,7 +151,7 @@ impl Directory {
 
     /// Who a session is; `None` when its user, role or a part of its policies is not there any more.
     pub(super) fn session_identity(&self, session: &Session) -> Option<Identity> {
-        let of = match &session.of {
+        let subject = match &session.of {
             SessionSubject::User { access_key, .. } => (*self.identity_for_key(access_key)?).clone(),
             SessionSubject::Role { role, id, name } => self.role_identity(role, id, name)?,
             SessionSubject::Federated { access_key, name, .. } => {
@@ -163,7 +163,7 @@ impl Directory {
         if limits.is_empty() && matches!(session.of, SessionSubject::Federated { .. }) {
             limits.push(compile_policy("the session, which has no policy,".to_owned(), EMPTY_POLICY)?);
         }
-        Some(Identity { session: limits, ..of })
+        Some(Identity { session: limits, ..subject })
     }
 
     /// A federated user, with the policies and buckets of its issuer.
@@ -187,7 +187,7 @@ impl Directory {
         if document.entity.id != id {
             return None;
         }
-        let read = || {
+        let compile = || {
             let principal = Principal {
                 kind: PrincipalKind::AssumedRole,
                 arn: String::new(),
@@ -202,7 +202,7 @@ impl Directory {
             let boundary = self.compile_boundary(document.boundary.as_deref())?;
             Some(Arc::new(Identity { policies, boundary, ..Identity::new(principal) }))
         };
-        let mut identity = Arc::unwrap_or_clone(compiled.get_or_init(&self.generation, read)?);
+        let mut identity = Arc::unwrap_or_clone(compiled.get_or_init(&self.generation, compile)?);
         identity.principal.arn = session_arn(document, session);
         identity.principal.id = format!("{id}:{session}");
         Some(identity)

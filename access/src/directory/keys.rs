@@ -58,20 +58,20 @@ impl Directory {
             } else {
                 let is_unique = names.get(&name) == Some(&1) && !self.users.contains_key(&name);
                 let has_valid_name = is_unique && is_user_name(key.display_name);
-                Some(self.add_owner(
+                Some(self.add_implicit_user(
                     if has_valid_name { key.display_name } else { key.access_key },
                     key.access_key,
                 ))
             };
             let holder = user.as_ref().and_then(|name| self.users.get(name));
             let is_retired = holder.is_some_and(|holder| holder.document.has_retired(key.access_key));
-            let holding = KeyHolder { user, is_enabled: key.is_enabled && !is_retired };
-            self.keys.insert(key.access_key.to_owned(), holding);
+            let key_holder = KeyHolder { user, is_enabled: key.is_enabled && !is_retired };
+            self.keys.insert(key.access_key.to_owned(), key_holder);
         }
     }
 
     /// A user who has no document.
-    fn add_owner(&mut self, name: &str, access_key: &str) -> String {
+    fn add_implicit_user(&mut self, name: &str, access_key: &str) -> String {
         let entity = Entity {
             name: name.to_owned(),
             path: "/".to_owned(),
@@ -80,20 +80,20 @@ impl Directory {
         };
         let keys = BTreeMap::from([(access_key.to_owned(), 0)]);
         let user = User { entity, keys, owner: Some(access_key.to_owned()), ..User::default() };
-        let mut place = name.to_ascii_lowercase();
-        if self.users.contains_key(&place) {
+        let mut entry_key = name.to_ascii_lowercase();
+        if self.users.contains_key(&entry_key) {
             // Two access keys may differ in the case of their letters alone. The upper case keeps any other name from matching this one.
-            place = format!("{place}/KEY/{access_key}");
+            entry_key = format!("{entry_key}/KEY/{access_key}");
         }
-        self.users.insert(place.clone(), user.into());
-        self.indexes.implicit_users.insert(access_key.to_owned(), place.clone());
-        place
+        self.users.insert(entry_key.clone(), user.into());
+        self.indexes.implicit_users.insert(access_key.to_owned(), entry_key.clone());
+        entry_key
     }
 
     /// Who holds a key, unless root does; the name as it was written.
     pub fn holder_of(&self, access_key: &str) -> Option<&User> {
-        let holding = self.keys.get(access_key)?;
-        self.users.get(holding.user.as_ref()?).map(|entry| &entry.document)
+        let key_holder = self.keys.get(access_key)?;
+        self.users.get(key_holder.user.as_ref()?).map(|entry| &entry.document)
     }
 
     /// The id under which the holder of a key owns buckets; `None` for IAM users, whose buckets are root's.

@@ -69,8 +69,8 @@ struct Compiled<C>(RwLock<Option<(Generation, C)>>);
 
 impl<C: Clone> Compiled<C> {
     fn get_or_init(&self, generation: &Generation, compile: impl FnOnce() -> C) -> C {
-        if let Some((of, value)) = &*self.0.read().unwrap_or_else(PoisonError::into_inner)
-            && Arc::ptr_eq(of, generation)
+        if let Some((cached_generation, value)) = &*self.0.read().unwrap_or_else(PoisonError::into_inner)
+            && Arc::ptr_eq(cached_generation, generation)
         {
             return value.clone();
         }
@@ -120,8 +120,8 @@ struct KeyHolder {
 impl Directory {
     /// Who holds an access key that is enabled.
     pub fn identity_for_key(&self, access_key: &str) -> Option<Arc<Identity>> {
-        let holding = self.keys.get(access_key).filter(|holding| holding.is_enabled)?;
-        match &holding.user {
+        let key_holder = self.keys.get(access_key).filter(|key_holder| key_holder.is_enabled)?;
+        match &key_holder.user {
             Some(user) => self.identity_by_name(user),
             None => self.roots.get(access_key).cloned(),
         }

@@ -14,8 +14,8 @@ const PATH_MAX: usize = 512;
 const TAGS_MAX: usize = 50;
 
 fn is_valid_name(name: &str, max_len: usize) -> bool {
-    let is_known = |byte: u8| byte.is_ascii_alphanumeric() || b"_+=,.@-".contains(&byte);
-    (1..=max_len).contains(&name.len()) && name.bytes().all(is_known)
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"_+=,.@-".contains(&byte);
+    (1..=max_len).contains(&name.len()) && name.bytes().all(is_allowed)
 }
 
 /// Whether a user can have this name.
@@ -56,8 +56,8 @@ pub fn check(parameter: &str, name: &str, max_len: usize) -> Result<(), IamError
 
 /// Checks a path: `/`, or visible characters between slashes.
 pub fn check_path(path: &str) -> Result<(), IamError> {
-    let is_whole = path == "/" || path.len() > 2 && path.starts_with('/') && path.ends_with('/');
-    if is_whole && path.len() <= PATH_MAX && path.bytes().all(|byte| byte.is_ascii_graphic()) {
+    let is_well_formed = path == "/" || path.len() > 2 && path.starts_with('/') && path.ends_with('/');
+    if is_well_formed && path.len() <= PATH_MAX && path.bytes().all(|byte| byte.is_ascii_graphic()) {
         return Ok(());
     }
     let text = "The specified value for path is invalid. It must begin and end with / and contain only alphanumeric characters and/or / characters.";
@@ -69,8 +69,8 @@ pub fn check_tags(tags: &BTreeMap<String, String>) -> Result<(), IamError> {
     if tags.len() > TAGS_MAX {
         return Err(IamError::quota("TagsPerResource", TAGS_MAX));
     }
-    let is_known = |character: char| character.is_alphanumeric() || " _.:/=+-@".contains(character);
-    let fits = |text: &str, max_len: usize| text.chars().count() <= max_len && text.chars().all(is_known);
+    let is_allowed = |character: char| character.is_alphanumeric() || " _.:/=+-@".contains(character);
+    let fits = |text: &str, max_len: usize| text.chars().count() <= max_len && text.chars().all(is_allowed);
     match tags.iter().find(|(key, value)| key.is_empty() || !fits(key, 128) || !fits(value, 256)) {
         Some((key, _)) => {
             let text = format!(

@@ -94,12 +94,12 @@ impl Directory {
     /// Makes a policy.
     pub fn create_policy(
         &self,
-        naming: EntitySpec<'_>,
+        spec: EntitySpec<'_>,
         description: Option<&str>,
         text: &str,
         creation: &CreationInfo,
     ) -> Result<(Changes, ManagedPolicy), IamError> {
-        let entity = naming.entity("policyName", LONG_NAME_MAX, "ANPA", creation)?;
+        let entity = spec.entity("policyName", LONG_NAME_MAX, "ANPA", creation)?;
         check_description(description.unwrap_or_default())?;
         check_text(text)?;
         if self.policies.contains_key(&entity.name.to_ascii_lowercase()) {

@@ -79,12 +79,12 @@ impl Directory {
     /// Makes a role.
     pub fn create_role(
         &self,
-        naming: EntitySpec<'_>,
+        spec: EntitySpec<'_>,
         boundary: Option<&str>,
         update: RoleUpdate<'_>,
         creation: &CreationInfo,
     ) -> Result<(Changes, Role), IamError> {
-        let entity = naming.entity("roleName", NAME_MAX, "AROA", creation)?;
+        let entity = spec.entity("roleName", NAME_MAX, "AROA", creation)?;
         if self.roles.contains_key(&entity.name.to_ascii_lowercase()) {
             let text = format!("Role with name {} already exists.", entity.name);
             return Err(IamError::EntityAlreadyExists(text));
@@ -124,13 +124,13 @@ impl Directory {
     /// Removes a role that has nothing left. Its sessions end with it.
     pub fn delete_role(&self, name: &str) -> Result<Changes, IamError> {
         let role = self.role(name)?;
-        let first = if !role.rights.inline.is_empty() {
+        let prerequisite = if !role.rights.inline.is_empty() {
             "delete policies"
         } else if !role.rights.attached.is_empty() {
             "detach all policies"
         } else {
             return Ok(Changes::remove(role));
         };
-        Err(IamError::DeleteConflict(format!("Cannot delete entity, must {first} first.")))
+        Err(IamError::DeleteConflict(format!("Cannot delete entity, must {prerequisite} first.")))
     }
 }

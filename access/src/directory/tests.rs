@@ -67,8 +67,8 @@ impl MockStore {
 
     fn user(&mut self, name: &str, access_key: &str) {
         let creation = self.creation();
-        let naming = EntitySpec { name, ..EntitySpec::default() };
-        self.change(|directory| Ok(directory.create_user(naming, None, &creation)?.0));
+        let spec = EntitySpec { name, ..EntitySpec::default() };
+        self.change(|directory| Ok(directory.create_user(spec, None, &creation)?.0));
         self.change(|directory| directory.create_key(name, access_key, &creation));
     }
 
@@ -133,8 +133,8 @@ fn user_and_group_policies_apply() {
     assert!(!store.may_read("A"));
     assert_eq!(store.directory().identity_for_key("A").unwrap().owner, None);
     let creation = store.creation();
-    let naming = EntitySpec { name: "Readers", ..EntitySpec::default() };
-    store.change(|directory| Ok(directory.create_group(naming, &creation)?.0));
+    let spec = EntitySpec { name: "Readers", ..EntitySpec::default() };
+    store.change(|directory| Ok(directory.create_group(spec, &creation)?.0));
     store.change(|directory| directory.put_inline(PolicyHolder::Group("readers"), "p", READ));
     store.change(|directory| directory.set_membership("ANN", "READERS", true));
     assert!(store.may_read("A"));
@@ -173,8 +173,8 @@ fn boundary_applies_and_blocks_policy_deletion() {
     let mut store = MockStore::with_keys(&[("root", "root")]);
     store.user("ann", "A");
     let creation = store.creation();
-    let naming = EntitySpec { name: "deny", path: Some("/x/"), ..EntitySpec::default() };
-    store.change(|directory| Ok(directory.create_policy(naming, None, DENY, &creation)?.0));
+    let spec = EntitySpec { name: "deny", path: Some("/x/"), ..EntitySpec::default() };
+    store.change(|directory| Ok(directory.create_policy(spec, None, DENY, &creation)?.0));
     let arn = "arn:aws:iam::000000000000:policy/x/deny";
     let read = "arn:aws:iam::aws:policy/AmazonS3ReadOnlyAccess";
     store.change(|directory| directory.attach(PolicyHolder::User("ann"), read));
@@ -213,14 +213,14 @@ fn owner_keeps_buckets_after_key_rotation() {
 #[test]
 fn deleting_role_ends_its_sessions() {
     let mut store = MockStore::with_keys(&[("root", "root")]);
-    let make = |store: &mut MockStore| {
+    let create = |store: &mut MockStore| {
         let creation = store.creation();
         let update = RoleUpdate { trust: Some(TRUST), ..RoleUpdate::default() };
-        let naming = EntitySpec { name: "Job", ..EntitySpec::default() };
-        store.change(|directory| Ok(directory.create_role(naming, None, update, &creation)?.0));
+        let spec = EntitySpec { name: "Job", ..EntitySpec::default() };
+        store.change(|directory| Ok(directory.create_role(spec, None, update, &creation)?.0));
         store.change(|directory| directory.put_inline(PolicyHolder::Role("job"), "p", READ));
     };
-    make(&mut store);
+    create(&mut store);
     let id = store.directory().role("job").unwrap().entity.id.clone();
     let session = |policies: &[&str]| Session {
         access_key: "ASIA".into(),
@@ -240,7 +240,7 @@ fn deleting_role_ends_its_sessions() {
     assert_eq!(directory.delete_role("job").unwrap_err().code(), "DeleteConflict");
     store.change(|directory| directory.delete_inline(PolicyHolder::Role("job"), "p"));
     store.change(|directory| directory.delete_role("job"));
-    make(&mut store);
+    create(&mut store);
     assert!(
         store.directory().identity_for_session(&session(&[])).is_none(),
         "one that was made again is another"
@@ -277,18 +277,18 @@ fn federated_user_is_limited_by_issuer_and_session() {
 fn identity_providers_are_named_by_their_issuer() {
     let mut store = MockStore::default();
     let creation = store.creation();
-    let make = |directory: &Directory, url: &str| {
+    let create = |directory: &Directory, url: &str| {
         directory.create_provider(url, BTreeSet::new(), BTreeSet::new(), BTreeMap::new(), &creation)
     };
-    store.change(|directory| Ok(make(directory, "https://login.example.org/realms/lab/")?.0));
+    store.change(|directory| Ok(create(directory, "https://login.example.org/realms/lab/")?.0));
     let directory = store.directory();
     let arn = "arn:aws:iam::000000000000:oidc-provider/login.example.org/realms/lab";
     assert_eq!(directory.provider(arn).unwrap().url, "https://login.example.org/realms/lab/");
     assert_eq!(
-        make(&directory, "https://login.example.org/realms/lab").unwrap_err().code(),
+        create(&directory, "https://login.example.org/realms/lab").unwrap_err().code(),
         "EntityAlreadyExists"
     );
     for url in ["login.example.org", "https://", "ftp://a", "https://a?b", "https://a b"] {
-        assert_eq!(make(&directory, url).unwrap_err().code(), "ValidationError", "{url}");
+        assert_eq!(create(&directory, url).unwrap_err().code(), "ValidationError", "{url}");
     }
 }

@@ -97,13 +97,14 @@ impl Directory {
         if !new_name.eq_ignore_ascii_case(name) {
             self.check_user_name_free(new_name)?;
         }
-        let before = std::mem::replace(&mut user.entity.name, new_name.to_owned());
+        let old_name = std::mem::replace(&mut user.entity.name, new_name.to_owned());
         let mut changes = Changes::default();
-        if key::<User>(&before) != key::<User>(new_name) {
-            changes = changes.and_remove::<User>(&before);
+        if key::<User>(&old_name) != key::<User>(new_name) {
+            changes = changes.and_remove::<User>(&old_name);
         }
-        let renamed =
-            |changes: Changes, held: &str| changes.and_key(held, KeyChange::Rename(new_name.to_owned()));
+        let renamed = |changes: Changes, access_key: &str| {
+            changes.and_key(access_key, KeyChange::Rename(new_name.to_owned()))
+        };
         Ok(self.records_of(&user).fold(changes.and_put(&user)?, renamed))
     }
 
@@ -167,6 +168,8 @@ impl Directory {
     pub fn force_delete_user(&self, name: &str) -> Result<Changes, IamError> {
         let user = self.user(name)?;
         let keys = self.records_of(user);
-        Ok(keys.fold(Changes::remove(user), |changes, held| changes.and_key(held, KeyChange::Remove)))
+        Ok(keys.fold(Changes::remove(user), |changes, access_key| {
+            changes.and_key(access_key, KeyChange::Remove)
+        }))
     }
 }

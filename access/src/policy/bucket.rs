@@ -119,7 +119,7 @@ pub(super) fn check(statement: &Statement, bucket: &str) -> Result<(), ParseErro
         return Err(ParseError::new("Policy has invalid resource"));
     }
     let lists_resources = statement.resources.as_ref().is_some_and(|resources| !resources.is_negated);
-    let (of_bucket, of_objects): (Vec<&Arn>, Vec<&Arn>) = resources.partition(|arn| arn.is_bucket(bucket));
+    let (bucket_arns, object_arns): (Vec<&Arn>, Vec<&Arn>) = resources.partition(|arn| arn.is_bucket(bucket));
     let MatchList { list, is_negated } = &statement.actions;
     for action in list {
         let (on_objects, on_buckets) =
@@ -127,7 +127,7 @@ pub(super) fn check(statement: &Statement, bucket: &str) -> Result<(), ParseErro
         if !on_objects && !on_buckets {
             return Err(ParseError::new("Policy has invalid action"));
         }
-        let applies = on_objects && !of_objects.is_empty() || on_buckets && !of_bucket.is_empty();
+        let applies = on_objects && !object_arns.is_empty() || on_buckets && !bucket_arns.is_empty();
         if lists_resources && !is_negated && !applies {
             return Err(ParseError::new("Action does not apply to any resource(s) in statement"));
         }

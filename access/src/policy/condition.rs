@@ -117,8 +117,8 @@ impl Condition {
     /// `Deny` does.
     pub(super) fn holds(&self, request: &Request<'_>, allows: bool) -> bool {
         let values = request.values(&self.key).filter(|values| values.iter().next().is_some());
-        if let Operator::Null(requested) = &self.test {
-            return requested.contains(&values.is_none());
+        if let Operator::Null(expected) = &self.test {
+            return expected.contains(&values.is_none());
         }
         // A set of nothing but an empty text is empty.
         let values = values.filter(|values| {
@@ -131,7 +131,7 @@ impl Condition {
     /// Whether it holds for a request that lacks its key.
     pub(super) fn holds_without_key(&self) -> bool {
         match (&self.test, self.quantifier) {
-            (Operator::Null(requested), _) => requested.contains(&true),
+            (Operator::Null(expected), _) => expected.contains(&true),
             (_, Quantifier::All) => true,
             (_, Quantifier::Any) => self.if_exists,
             (_, Quantifier::Single) => self.if_exists || self.is_negated,

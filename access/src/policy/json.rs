@@ -98,22 +98,22 @@ impl<'de> Visitor<'de> for DepthBudget {
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut values: A) -> Result<Json, A::Error> {
-        let descend = self.descend()?;
+        let depth_left = self.descend()?;
         let mut list = Vec::new();
-        while let Some(value) = values.next_element_seed(DepthBudget(descend))? {
+        while let Some(value) = values.next_element_seed(DepthBudget(depth_left))? {
             list.push(value);
         }
         Ok(Json::List(list))
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut values: A) -> Result<Json, A::Error> {
-        let descend = self.descend()?;
+        let depth_left = self.descend()?;
         let mut object: Vec<(String, Json)> = Vec::new();
         while let Some(name) = values.next_key::<String>()? {
             if object.iter().any(|(known, _)| *known == name) {
                 return Err(A::Error::custom(format_args!("duplicate field {name:?}")));
             }
-            object.push((name, values.next_value_seed(DepthBudget(descend))?));
+            object.push((name, values.next_value_seed(DepthBudget(depth_left))?));
         }
         Ok(Json::Object(object))
     }

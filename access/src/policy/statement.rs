@@ -203,7 +203,7 @@ impl<'a> Elements<'a> {
         let (element, is_negated) =
             element.ok_or_else(|| ParseError::new("Policy statement must contain actions."))?;
         let name = if is_negated { "NotAction" } else { "Action" };
-        let read = |action: &str| {
+        let parse = |action: &str| {
             let has_service_prefix = action == "*"
                 || action
                     .split_once(':')
@@ -222,7 +222,7 @@ impl<'a> Elements<'a> {
             Pattern::parse(&action, Syntax { has_wildcards: true, has_variables: false })
         };
         let list =
-            list(element, "Policy statement must contain actions.", read).map_err(|error| error.at(name))?;
+            list(element, "Policy statement must contain actions.", parse).map_err(|error| error.at(name))?;
         Ok(MatchList { list, is_negated })
     }
 
@@ -234,8 +234,8 @@ impl<'a> Elements<'a> {
             (Some(element), _) => element,
         };
         let name = if is_negated { "NotResource" } else { "Resource" };
-        let read = |text: &str| Arn::parse(text, has_variables)?.check_variable_position(text);
-        let list = list(element, "Policy statement must contain resources.", read)
+        let parse = |text: &str| Arn::parse(text, has_variables)?.check_variable_position(text);
+        let list = list(element, "Policy statement must contain resources.", parse)
             .map_err(|error| error.at(name))?;
         Ok(Some(MatchList { list, is_negated }))
     }
@@ -262,7 +262,7 @@ impl<'a> Elements<'a> {
 fn list<T>(
     element: &Json,
     missing: &str,
-    read: impl Fn(&str) -> Result<T, ParseError>,
+    parse: impl Fn(&str) -> Result<T, ParseError>,
 ) -> Result<Box<[T]>, ParseError> {
     let texts = element
         .as_strings()
@@ -270,5 +270,5 @@ fn list<T>(
     if texts.is_empty() {
         return Err(ParseError::new(missing));
     }
-    texts.into_iter().map(read).collect()
+    texts.into_iter().map(parse).collect()
 }

@@ -441,10 +441,10 @@ fn principal_keys_come_only_from_the_principal() {
         let statement = format!(
             r#"{{"Effect": "Allow", "Action": "*", "Resource": "*", "Condition": {{"StringEquals": {condition}}}}}"#
         );
-        let lies =
+        let spoofed =
             context(&[("aws:username", "mallory"), ("aws:PrincipalType", "Account"), ("aws:userid", "x")]);
         let scenario = Scenario { identity: &statement, ..Scenario::default() };
-        scenario.decide(principal, "s3:ListAllMyBuckets", "*", &lies).is_allowed
+        scenario.decide(principal, "s3:ListAllMyBuckets", "*", &spoofed).is_allowed
     };
     assert!(holds(
         &user("alice"),

@@ -21,9 +21,9 @@ fn allow(principal: &str) -> String {
 /// <https://docs.aws.amazon.com/IAM/latest/UserGuide/reference_policies_evaluation-logic.html>, `policy-eval-denyallow`.
 #[test]
 fn explicit_deny_always_wins() {
-    let (alice, everybody, none) = (user("alice"), allow(r#""*""#), Scenario::default());
-    let denied_bucket = format!("{everybody}, {}", bucket("Deny", r#""Principal": "*""#));
-    let allowed = Scenario { identity: GET, bucket: &everybody, owns: true, granted: true, ..none };
+    let (alice, public_allow, none) = (user("alice"), allow(r#""*""#), Scenario::default());
+    let denied_bucket = format!("{public_allow}, {}", bucket("Deny", r#""Principal": "*""#));
+    let allowed = Scenario { identity: GET, bucket: &public_allow, owns: true, granted: true, ..none };
     assert!(allowed.can_get(&alice));
     let both = format!("{GET}, {DENY}");
     for scenario in [
@@ -79,7 +79,7 @@ fn boundaries_and_session_policies_restrict_access() {
 /// The same page, "Resource-based policies": whom the policy names decides whether boundary and session limit it.
 #[test]
 fn bucket_policy_applies_to_named_principals() {
-    let (alice, bob, job, nobody) = (user("alice"), user("bob"), session(), Principal::anonymous());
+    let (alice, bob, job, anonymous) = (user("alice"), user("bob"), session(), Principal::anonymous());
     let account = "000000000000";
     // The principal; whether it lets in alice, bob, the role's session, somebody without credentials.
     let cases = [
@@ -107,13 +107,15 @@ fn bucket_policy_applies_to_named_principals() {
     for (principal, expected) in cases {
         let policy = allow(&principal);
         let scenario = Scenario { bucket: &policy, ..Scenario::default() };
-        let allowed = [&alice, &bob, &job, &nobody].map(|who| scenario.can_get(who));
+        let allowed = [&alice, &bob, &job, &anonymous].map(|requester| scenario.can_get(requester));
         assert_eq!(allowed, expected, "{principal}");
     }
-    let limited = |principal: &str, who: &Principal| {
+    let limited = |principal: &str, requester: &Principal| {
         let policy = allow(principal);
-        let by_boundary = Scenario { bucket: &policy, boundary: PUT, ..Scenario::default() }.can_get(who);
-        let by_session = Scenario { bucket: &policy, session: &[PUT], ..Scenario::default() }.can_get(who);
+        let by_boundary =
+            Scenario { bucket: &policy, boundary: PUT, ..Scenario::default() }.can_get(requester);
+        let by_session =
+            Scenario { bucket: &policy, session: &[PUT], ..Scenario::default() }.can_get(requester);
         (!by_boundary, !by_session)
     };
     let role = format!(r#"{{"AWS": "arn:aws:iam::{account}:role/reader"}}"#);
@@ -172,10 +174,10 @@ fn only_trust_policy_allows_assuming_a_role() {
     let trust = |principal: &str| {
         format!(r#"{{"Effect": "Allow", "Principal": {principal}, "Action": "sts:AssumeRole"}}"#)
     };
-    let is_allowed = |identity: &str, trust: &str, who: &Principal| {
+    let is_allowed = |identity: &str, trust: &str, requester: &Principal| {
         let scenario = Scenario { identity, bucket: trust, owns: true, granted: true, ..Scenario::default() };
         scenario
-            .decide(who, "sts:AssumeRole", "arn:aws:iam::000000000000:role/reader", &context(&[]))
+            .decide(requester, "sts:AssumeRole", "arn:aws:iam::000000000000:role/reader", &context(&[]))
             .is_allowed
     };
     let alice = user("alice");

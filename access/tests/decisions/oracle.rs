@@ -249,7 +249,7 @@ fn policies() -> impl Strategy<Value = Policies> {
 }
 
 fn request() -> impl Strategy<Value = TestRequest> {
-    let who = vec![user("alice"), user("bob"), session(), root(), Principal::anonymous()];
+    let principals = vec![user("alice"), user("bob"), session(), root(), Principal::anonymous()];
     let resources =
         ["arn:aws:s3:::data", "arn:aws:s3:::data/alice/x", "arn:aws:s3:::data/aéb", "arn:aws:s3:::b/aabbaba"];
     let key = |key: &'static str| {
@@ -260,7 +260,7 @@ fn request() -> impl Strategy<Value = TestRequest> {
         prop::collection::vec(select(&["a", "b", "ab"][..]).prop_map(|tag| ("aws:TagKeys", tag)), 0..3);
     let actions = ["s3:GetObject", "s3:PutObject", "s3:ListBucket", "iam:GetUser"];
     (
-        select(who),
+        select(principals),
         select(actions.to_vec()),
         select(resources.to_vec()),
         key("s3:prefix"),

@@ -9,13 +9,13 @@ use tenfour_access::{
 use tenfour_ops::requester::Verdict;
 
 /// Names the tags that a session hands on to those that it begins. Of a call it says which ones the new session is to hand on.
-pub const TRANSITIVE: &str = "sts:TransitiveTagKeys";
+pub const TRANSITIVE_TAG_KEYS: &str = "sts:TransitiveTagKeys";
 
 /// What is known of a call, with what the session brings that signed it, and the tags of who calls.
 pub fn context(call: &Call, directory: &Directory, principal: &Principal) -> Context {
     let mut context = call.context.clone();
-    let brought = call.session.iter().flat_map(|session| &session.context);
-    for (key, value) in brought.filter(|(key, _)| key != TRANSITIVE) {
+    let session_keys = call.session.iter().flat_map(|session| &session.context);
+    for (key, value) in session_keys.filter(|(key, _)| key != TRANSITIVE_TAG_KEYS) {
         context.add(key, value.clone());
     }
     for (name, value) in directory.tags_of(principal).into_iter().flatten() {

@@ -76,8 +76,8 @@ async fn receive_body(
     memory: &MemoryBudget,
 ) -> Result<(Bytes, Option<Arc<BodyState>>), ApiError> {
     let limits = Limits { max_bytes: FORM_BYTES_MAX, tags_max: usize::MAX, budget: memory.clone() };
-    let intake = parts.extensions.get::<BodyProgress>().cloned().unwrap_or_default();
-    let (body, slot) = buffered::verified_body(body, limits, ExpectedDigests::default(), false, intake);
+    let progress = parts.extensions.get::<BodyProgress>().cloned().unwrap_or_default();
+    let (body, slot) = buffered::verified_body(body, limits, ExpectedDigests::default(), false, progress);
     match body.collect().await {
         Ok(read) => Ok((read.to_bytes(), Some(slot))),
         Err(error) => Err(match slot.error() {

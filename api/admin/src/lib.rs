@@ -113,7 +113,7 @@ impl Api {
         let id = arrival.id.clone();
         let mut service = Service::Iam;
         let mut action = String::new();
-        let responded = async {
+        let outcome = async {
             let form = form::read(&parts, body, &self.memory).await?;
             service = call::service(&form.parameters)?;
             let call = self.call(&mut parts, form, service.name(), arrival).await?;
@@ -123,8 +123,8 @@ impl Api {
                 Service::Sts => sts::handle(self, &call).await,
             }
         };
-        let responded: Result<Xml, ApiError> = responded.await;
-        Ok(match responded {
+        let outcome: Result<Xml, ApiError> = outcome.await;
+        Ok(match outcome {
             Ok(result) => response::success_response(service, &action, &result, &id),
             Err(error) => response::error_response(service, &error, &id),
         })
@@ -143,7 +143,7 @@ impl Api {
         let signer = signature::signer(parts, &form.bytes, service, &self.users).await?;
         let requester = signer.map(|signer| {
             let requester = Requester::new(&signer.access_key, &signer.secret_key);
-            requester.with_arrival(Some(&arrival)).with_session(session.as_ref())
+            requester.with_request_context(Some(&arrival)).with_session(session.as_ref())
         });
         let identity = match &requester {
             Some(requester) => {

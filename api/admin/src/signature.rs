@@ -201,8 +201,11 @@ fn string_to_sign(
     body: &[u8],
 ) -> Result<String, ApiError> {
     let is_signed = |name: &str| claim.signed_headers.iter().any(|signed| signed == name);
-    let steers = |name: &str| name == "host" || name.starts_with("x-amz-") && name != "x-amz-content-sha256";
-    if let Some(name) = parts.headers.keys().find(|name| steers(name.as_str()) && !is_signed(name.as_str())) {
+    let must_be_signed =
+        |name: &str| name == "host" || name.starts_with("x-amz-") && name != "x-amz-content-sha256";
+    if let Some(name) =
+        parts.headers.keys().find(|name| must_be_signed(name.as_str()) && !is_signed(name.as_str()))
+    {
         let text = format!("'{name}' must be a 'SignedHeader' in the AWS Authorization.");
         return Err(ApiError::new("SignatureDoesNotMatch", 403, text));
     }

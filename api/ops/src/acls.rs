@@ -55,9 +55,9 @@ pub async fn admit(
     let (bucket, settings) = bucket_and_settings(access, &config)?;
     check_grantees(requested, &config)?;
     let writer = access.writer(&config);
-    let list = controls(&settings).new_object_acl(requested, writer.as_deref(), &bucket.owner)?;
+    let acl = controls(&settings).new_object_acl(requested, writer.as_deref(), &bucket.owner)?;
     if are_enabled(&settings) {
-        attributes::put_acl(headers, list.owner.clone(), list.to_text());
+        attributes::put_acl(headers, acl.owner.clone(), acl.to_text());
     }
     Ok(())
 }
@@ -126,10 +126,10 @@ pub async fn init_bucket(
     }
     check_grantees(requested, &config)?;
     let owner = account(&config, &*requester.identity(&config)?)?.access_key;
-    let list = controls(settings).bucket_acl(requested, &owner).map_err(|error| match error {
+    let acl = controls(settings).bucket_acl(requested, &owner).map_err(|error| match error {
         AclError::NotSupported => AclError::Enforced,
         error => error,
     })?;
-    settings.documents.extend(list.to_text().map(|text| (ACL.to_owned(), text)));
+    settings.documents.extend(acl.to_text().map(|text| (ACL.to_owned(), text)));
     Ok(())
 }

@@ -160,7 +160,7 @@ pub fn for_put_headers<T: AsRef<str>>(header: impl Fn(&str) -> Option<T>) -> Vec
     let has = |names: &[&str]| names.iter().any(|name| header(name).is_some());
     // These two give nobody anything.
     let is_plain = |acl: &str| matches!(acl, "private" | "bucket-owner-full-control");
-    let gives = header("x-amz-acl").is_some_and(|acl| !is_plain(acl.as_ref()))
+    let grants_access = header("x-amz-acl").is_some_and(|acl| !is_plain(acl.as_ref()))
         || has(&[
             "x-amz-grant-read",
             "x-amz-grant-read-acp",
@@ -171,7 +171,7 @@ pub fn for_put_headers<T: AsRef<str>>(header: impl Fn(&str) -> Option<T>) -> Vec
         (has(&[TAGGING]), "s3:PutObjectTagging"),
         (has(&[LOCK_MODE, LOCK_UNTIL]), "s3:PutObjectRetention"),
         (has(&[LEGAL_HOLD]), "s3:PutObjectLegalHold"),
-        (gives, "s3:PutObjectAcl"),
+        (grants_access, "s3:PutObjectAcl"),
     ]
     .into_iter()
     .filter_map(|(is_requested, action)| is_requested.then_some(action))
@@ -181,9 +181,9 @@ pub fn for_put_headers<T: AsRef<str>>(header: impl Fn(&str) -> Option<T>) -> Vec
 /// Whether policies may bind an action to the tags that its object has (`s3:ExistingObjectTag`), and lists of grants of objects speak of it.
 pub fn applies_to_existing_object(action: &str) -> bool {
     let name = action.strip_prefix("s3:").unwrap_or_default();
-    let for_version_operation = name.replacen("ObjectVersion", "Object", 1);
+    let unversioned = name.replacen("ObjectVersion", "Object", 1);
     matches!(
-        &*for_version_operation,
+        &*unversioned,
         "GetObject"
             | "GetObjectAcl"
             | "GetObjectAttributes"

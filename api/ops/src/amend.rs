@@ -69,7 +69,7 @@ async fn amend(
             AttributeChange::Grants(_) => Some(EventKind::AclPut),
             _ => None,
         };
-        let notice = kind.and_then(|kind| bucket.notice(kind, key, now_ms()));
+        let notice = kind.and_then(|kind| bucket.notification(kind, key, now_ms()));
         let (key, change) = (key.clone(), change.clone());
         IndexCommand::ChangeAttributes { bucket: bucket.id, key, version, change, notice }
     };

@@ -71,9 +71,9 @@ pub fn split(mut headers: Headers) -> (Headers, Attributes) {
 
 /// Says to whom a new object belongs, and which grants its list has.
 pub fn put_acl(headers: &mut Headers, owner: String, grants: Option<String>) {
-    let list = serde_json::json!([owner, grants]).to_string();
+    let acl = serde_json::json!([owner, grants]).to_string();
     headers.0.retain(|(name, _)| name != ACL_HEADER);
-    headers.0.push((ACL_HEADER.to_owned(), list));
+    headers.0.push((ACL_HEADER.to_owned(), acl));
 }
 
 /// Says to whom a new object belongs, if that was not said yet.
@@ -193,8 +193,8 @@ pub fn check(headers: &Headers) -> Result<Attributes, Rejection> {
     }
     let tags = headers.get(TAGGING).map(parse_tags).transpose()?.unwrap_or_default();
     let storage_class = class.map(str::to_owned);
-    let list = headers.get(ACL_HEADER).and_then(|text| serde_json::from_str(text).ok());
-    let (owner, grants) = list.unwrap_or_default();
+    let acl = headers.get(ACL_HEADER).and_then(|text| serde_json::from_str(text).ok());
+    let (owner, grants) = acl.unwrap_or_default();
     let mut attributes = Attributes {
         tags,
         retention,
@@ -353,9 +353,9 @@ mod tests {
         assert_eq!(split(join(kept.clone(), &attributes)), (kept, attributes));
         assert!(!crate::headers::is_stored(ENCRYPTION));
 
-        let mut odd = headers(&[(TAGGING, "aws:a=1")]);
-        put_encryption(&mut odd, &encryption);
-        assert_eq!(split(odd).1.encryption.as_deref(), Some(&encryption));
+        let mut invalid = headers(&[(TAGGING, "aws:a=1")]);
+        put_encryption(&mut invalid, &encryption);
+        assert_eq!(split(invalid).1.encryption.as_deref(), Some(&encryption));
     }
 
     #[test]

@@ -40,22 +40,22 @@ pub type ConditionValue = (String, String);
 /// Those of headers, by their lower-case names, or of what another protocol has in their place.
 pub fn from_headers<T: AsRef<str>>(header: impl Fn(&str) -> Option<T>) -> Vec<ConditionValue> {
     let header = |name: &str| header(name).map(|value| value.as_ref().to_owned());
-    let fact = |(name, key): &(&str, &str)| Some(((*key).to_owned(), header(name)?));
-    let mut facts: Vec<_> = HEADERS.iter().filter_map(fact).collect();
-    facts.extend(
+    let to_value = |(name, key): &(&str, &str)| Some(((*key).to_owned(), header(name)?));
+    let mut values: Vec<_> = HEADERS.iter().filter_map(to_value).collect();
+    values.extend(
         header("x-amz-copy-source").map(|source| (COPY_SOURCE.to_owned(), canonical_copy_source(&source))),
     );
     if let Some(until) = header(LOCK_UNTIL).and_then(|until| OffsetDateTime::parse(&until, &Rfc3339).ok()) {
         let left_ms = until.unix_timestamp_nanos() / 1_000_000 - i128::from(now_ms());
         // Of a day that has begun, all counts.
         let days = (left_ms + DAY_MS - 1).div_euclid(DAY_MS);
-        facts.push(("s3:object-lock-remaining-retention-days".to_owned(), days.to_string()));
+        values.push(("s3:object-lock-remaining-retention-days".to_owned(), days.to_string()));
     }
     let tags = header(TAGGING).unwrap_or_default();
     // No object is stored with more, and anybody may send many.
     let tags = form_urlencoded::parse(tags.as_bytes()).take(OBJECT_TAGS_MAX + 1);
-    facts.extend(from_tags(tags.map(|(name, value)| (name.into_owned(), value.into_owned()))));
-    facts
+    values.extend(from_tags(tags.map(|(name, value)| (name.into_owned(), value.into_owned()))));
+    values
 }
 
 /// `bucket/key`, however the header spells it and whichever version it names: else a client could choose a spelling that no `Deny` matches.
@@ -68,18 +68,18 @@ fn canonical_copy_source(header: &str) -> String {
 
 /// Those of tags that a request brings.
 pub fn from_tags(tags: impl Iterator<Item = (String, String)>) -> Vec<ConditionValue> {
-    let fact = |(name, value): (String, String)| {
+    let to_value = |(name, value): (String, String)| {
         [(format!("s3:RequestObjectTag/{name}"), value), ("s3:RequestObjectTagKeys".to_owned(), name)]
     };
-    tags.flat_map(fact).collect()
+    tags.flat_map(to_value).collect()
 }
 
 /// Those of tags that a request puts on a bucket.
 pub fn from_resource_tags(tags: impl Iterator<Item = (String, String)>) -> Vec<ConditionValue> {
-    let fact = |(name, value): (String, String)| {
+    let to_value = |(name, value): (String, String)| {
         [(format!("aws:RequestTag/{name}"), value), ("aws:TagKeys".to_owned(), name)]
     };
-    tags.flat_map(fact).collect()
+    tags.flat_map(to_value).collect()
 }
 
 /// That of a version that is named by its id.
@@ -121,8 +121,8 @@ mod tests {
     fn remaining_retention_days_are_computed() {
         let days = |ms: u64| {
             let until = iso_date(now_ms() + ms);
-            let facts = from_headers(|name| (name == LOCK_UNTIL).then_some(until.as_str()));
-            facts.last().unwrap().1.clone()
+            let values = from_headers(|name| (name == LOCK_UNTIL).then_some(until.as_str()));
+            values.last().unwrap().1.clone()
         };
         assert_eq!([days(3_600_000), days(10 * 86_400_000)], ["1", "10"]);
         assert!(from_headers(|_| None::<&str>).is_empty());
@@ -133,15 +133,15 @@ mod tests {
         for sent in
             ["b/secret/a ä", "/b/secret/a+ä", "%2Fb%2F%73ecret/a%20%C3%A4", "b/secret/a+ä?versionId=null"]
         {
-            let facts = from_headers(|name| (name == "x-amz-copy-source").then_some(sent));
-            assert_eq!(facts, [("s3:x-amz-copy-source".to_owned(), "b/secret/a ä".to_owned())], "{sent}");
+            let values = from_headers(|name| (name == "x-amz-copy-source").then_some(sent));
+            assert_eq!(values, [("s3:x-amz-copy-source".to_owned(), "b/secret/a ä".to_owned())], "{sent}");
         }
     }
 
     #[test]
     fn tag_parsing_stops_past_the_limit() {
         let tags = "a&".repeat(30_000);
-        let facts = from_headers(|name| (name == TAGGING).then_some(&tags));
-        assert_eq!(facts.len(), 2 * (OBJECT_TAGS_MAX + 1));
+        let values = from_headers(|name| (name == TAGGING).then_some(&tags));
+        assert_eq!(values.len(), 2 * (OBJECT_TAGS_MAX + 1));
     }
 }

@@ -97,15 +97,15 @@ impl CopyLimiter {
         backend: &dyn Backend,
         origin: &CopyOrigin,
         access: &AccessRequest,
-        encrypting: &WriteEncryption,
+        encryption: &WriteEncryption,
         target: F,
     ) -> Result<(Stored, Option<VersionId>), OpError>
     where
         F: FnOnce(&Manifest, &Attributes) -> Result<CopyTarget, OpError> + Send,
     {
         access.resolve_bucket(backend).await?;
-        let _turn = self.acquire().await?;
-        run(backend, origin, access, encrypting, target).await
+        let _permit = self.acquire().await?;
+        run(backend, origin, access, encryption, target).await
     }
 }
 
@@ -113,14 +113,14 @@ async fn run<F>(
     backend: &dyn Backend,
     origin: &CopyOrigin,
     access: &AccessRequest,
-    encrypting: &WriteEncryption,
+    encryption: &WriteEncryption,
     target: F,
 ) -> Result<(Stored, Option<VersionId>), OpError>
 where
     F: FnOnce(&Manifest, &Attributes) -> Result<CopyTarget, OpError> + Send,
 {
     let opened = decrypt(backend, &origin.access, &origin.key, origin.version, origin.range).await;
-    let mut reading = opened.map_err(|error| match error {
+    let mut object = opened.map_err(|error| match error {
         ReadError::Marker { has_version_id: true, .. } => {
             let text =
                 "The source of a copy request may not specifically refer to a delete marker by version id.";
@@ -128,25 +128,25 @@ where
         }
         error => error.into(),
     })?;
-    unlock(backend, &origin.access, &mut reading, origin.customer.as_ref(), ReadScope::Bytes).await?;
-    if origin.conditions.evaluate(&reading.manifest) != Verdict::Satisfied {
+    unlock(backend, &origin.access, &mut object, origin.customer.as_ref(), ReadScope::Bytes).await?;
+    if origin.conditions.evaluate(&object.manifest) != Verdict::Satisfied {
         return Err(OpError::PreconditionFailed);
     }
-    let (first, end) = reading.range;
+    let (first, end) = object.range;
     if end - first > PUT_BYTES_MAX {
         let text = format!(
             "The specified copy source is larger than the maximum allowable size for a copy source: {PUT_BYTES_MAX}"
         );
         return Err(OpError::Invalid(text));
     }
-    let target = target(&reading.manifest, &reading.attributes)?;
-    let mut source = Relay::new(reading.body, end - first, target.checksum_kinds);
+    let target = target(&object.manifest, &object.attributes)?;
+    let mut source = Relay::new(object.body, end - first, target.checksum_kinds);
     source.prefetch(STRIPE_DATA_BYTES_MAX).await?;
     let authoriser = access.with_event_kind(EventKind::Copy);
-    match encrypting.store(backend, &authoriser, target.destination, &mut source).await {
+    match encryption.store(backend, &authoriser, target.destination, &mut source).await {
         Ok(mut stored) => {
-            stored.transports.extend(reading.transports);
-            Ok((stored, reading.version_id))
+            stored.transports.extend(object.transports);
+            Ok((stored, object.version_id))
         }
         Err(error) => Err(source.root_cause(error)),
     }

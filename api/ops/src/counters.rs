@@ -215,10 +215,10 @@ impl Stage {
     /// Runs what does not wait.
     pub fn run<T>(&self, work: impl FnOnce() -> T) -> T {
         let begin = Instant::now();
-        let done = work();
+        let result = work();
         let nanos = begin.elapsed().as_nanos() as u64;
         self.add(nanos, nanos);
-        done
+        result
     }
 
     /// Runs what waits.

@@ -39,7 +39,7 @@ impl Deletion {
             conditions == Conditions { object: conditions.object.clone(), ..Conditions::default() };
         let leaves_marker = version.is_none() && bucket.has_versions();
         let kind = if leaves_marker { EventKind::MarkerCreated } else { EventKind::Deleted };
-        let notice = bucket.notice(kind, &key, deleted_ms);
+        let notice = bucket.notification(kind, &key, deleted_ms);
         // All that there is where none are kept, and what every level understands.
         if notice.is_none()
             && !bucket.has_versions()
@@ -121,11 +121,11 @@ pub async fn many(
         });
         let access =
             access.logged_separately(version.as_deref()).for_actions(actions, Some(deletion.key.as_str()));
-        let known = [
+        let condition_values = [
             condition_keys::from_version(version.as_deref()),
             condition_keys::from_precondition(&deletion.conditions.object),
         ];
-        let access = access.replacing_condition_keys(&["s3:if-match"], known.concat());
+        let access = access.replacing_condition_keys(&["s3:if-match"], condition_values.concat());
         async move {
             let outcome = one(backend, &access, &deletion).await;
             if let (Err(error), Some(arrival)) = (&outcome, access.requester().arrival()) {

@@ -68,8 +68,8 @@ pub fn explain(config: &Config, query: &ExplainQuery) -> Result<Verdict, Explain
         }
         None => IpAddr::V4(Ipv4Addr::LOCALHOST),
     };
-    let arrival = RequestContext::new(Some(address), "explain");
-    let requester = requester.with_arrival(Some(&arrival));
+    let request_context = RequestContext::new(Some(address), "explain");
+    let requester = requester.with_request_context(Some(&request_context));
     let result = match query.resource.strip_prefix("arn:aws:s3:::").filter(|path| *path != "*") {
         Some(path) => {
             let (bucket, key) =
@@ -84,7 +84,7 @@ pub fn explain(config: &Config, query: &ExplainQuery) -> Result<Verdict, Explain
         }
         None => requester.authorise(config, &query.action, &query.resource).map(drop),
     };
-    match (arrival.verdict(), result) {
+    match (request_context.verdict(), result) {
         (Some(verdict), _) => Ok(verdict),
         (None, Err(AccessError::NoSuchBucket)) => {
             Err(explain_error(format!("no such bucket: {}", query.resource)))
@@ -105,9 +105,9 @@ fn intern_action(action: &str) -> Option<&'static str> {
     if known.len() >= ACTIONS_MAX || action.len() > ACTION_BYTES_MAX {
         return None;
     }
-    let lasting: &'static str = action.to_owned().leak();
-    known.insert(lasting);
-    Some(lasting)
+    let interned: &'static str = action.to_owned().leak();
+    known.insert(interned);
+    Some(interned)
 }
 
 /// What belongs to no bucket, such as the actions of IAM: policies alone say who may do it.

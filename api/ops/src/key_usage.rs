@@ -89,13 +89,13 @@ impl KeyUsageRecorder {
             }
             next_write.insert(requester.access_key.clone(), now + RECORD_INTERVAL);
         }
-        let (uses, access_key) = (self.clone(), requester.access_key.clone());
-        tokio::spawn(async move { uses.persist(access_key, service).await });
+        let (recorder, access_key) = (self.clone(), requester.access_key.clone());
+        tokio::spawn(async move { recorder.persist(access_key, service).await });
     }
 
     async fn persist(&self, access_key: String, service: &str) {
         let at_ms = now_ms();
-        let Ok(_turn) = self.permits.acquire().await else { return };
+        let Ok(_permit) = self.permits.acquire().await else { return };
         let Ok(key) = ObjectKey::new(&access_key) else { return };
         let command = |bucket: &OpenBucket, version: CommandId| {
             let headers = [(SERVICE, service), (REGION, &*self.region)];

@@ -253,24 +253,24 @@ mod tests {
     #[test]
     fn invalid_rules_are_rejected_like_s3() {
         let check_pair = |one: Rule, other: Rule| NotificationRules(vec![one, other]).check();
-        let made = ["s3:ObjectCreated:*"];
+        let created = ["s3:ObjectCreated:*"];
         let put = ["s3:ObjectCreated:Put"];
         assert_eq!(
-            check_pair(rule("1", &made, "a/", ""), rule("2", &put, "a/b", "")),
+            check_pair(rule("1", &created, "a/", ""), rule("2", &put, "a/b", "")),
             Err(RuleError::Overlap)
         );
         assert_eq!(
-            check_pair(rule("1", &made, "", ".jpg"), rule("2", &put, "a", "pg")),
+            check_pair(rule("1", &created, "", ".jpg"), rule("2", &put, "a", "pg")),
             Err(RuleError::Overlap)
         );
-        assert_eq!(check_pair(rule("1", &made, "a/", ""), rule("2", &put, "b/", "")), Ok(()));
-        assert_eq!(check_pair(rule("1", &made, "", ".jpg"), rule("2", &put, "", ".png")), Ok(()));
+        assert_eq!(check_pair(rule("1", &created, "a/", ""), rule("2", &put, "b/", "")), Ok(()));
+        assert_eq!(check_pair(rule("1", &created, "", ".jpg"), rule("2", &put, "", ".png")), Ok(()));
         assert_eq!(
             check_pair(rule("1", &put, "", ""), rule("2", &["s3:ObjectCreated:Copy"], "", "")),
             Ok(())
         );
         assert_eq!(
-            check_pair(rule("1", &made, "a/", ""), rule("1", &put, "b/", "")),
+            check_pair(rule("1", &created, "a/", ""), rule("1", &put, "b/", "")),
             Err(RuleError::DuplicateId)
         );
         assert_eq!(
@@ -279,8 +279,11 @@ mod tests {
         );
         assert_eq!(NotificationRules(vec![rule("1", &[], "", "")]).check(), Err(RuleError::Event));
         let long = "a".repeat(1025);
-        assert_eq!(NotificationRules(vec![rule("1", &made, &long, "")]).check(), Err(RuleError::LongFilter));
-        assert_eq!(NotificationRules(vec![rule(&long, &made, "", "")]).check(), Err(RuleError::LongId));
+        assert_eq!(
+            NotificationRules(vec![rule("1", &created, &long, "")]).check(),
+            Err(RuleError::LongFilter)
+        );
+        assert_eq!(NotificationRules(vec![rule(&long, &created, "", "")]).check(), Err(RuleError::LongId));
     }
 
     #[test]

@@ -140,7 +140,7 @@ impl Shortage {
             return acquire;
         }
         self.waiting.fetch_add(1, Ordering::Relaxed);
-        let _felt = StalledWaiter(&self.waiting);
+        let _waiter = StalledWaiter(&self.waiting);
         acquire.await
     }
 }
@@ -170,12 +170,12 @@ mod tests {
     #[tokio::test]
     async fn slow_client_is_dropped_after_grace_and_fast_one_continues() {
         let mut trickle = SlowClientGuard::new(Duration::from_secs(9), MOMENT * 4);
-        let mut honest = SlowClientGuard::new(Duration::from_secs(9), MOMENT * 4);
+        let mut fast = SlowClientGuard::new(Duration::from_secs(9), MOMENT * 4);
         let mut waits = 0;
         while trickle.wait(tokio::time::sleep(MOMENT)).await.is_some() {
             trickle.received(1);
-            assert!(honest.wait(tokio::time::sleep(MOMENT)).await.is_some());
-            honest.received(1 << 20);
+            assert!(fast.wait(tokio::time::sleep(MOMENT)).await.is_some());
+            fast.received(1 << 20);
             waits += 1;
             assert!(waits < 100, "the trickle was not noticed");
         }
@@ -189,13 +189,13 @@ mod tests {
             bytes,
             ..SlowClientGuard::default().with_shortage(shortage)
         };
-        let felt = Shortage { waiting: Arc::new(AtomicUsize::new(1)) };
+        let active = Shortage { waiting: Arc::new(AtomicUsize::new(1)) };
         let grace = SHORTAGE_GRACE.scaled();
-        let ordinary_line = bytes_in(grace, 100 << 10);
-        assert!(after(grace, 100_000, felt.clone()).should_evict(Duration::ZERO));
-        assert!(!after(grace / 2, 0, felt.clone()).should_evict(Duration::ZERO));
-        assert!(!after(grace, ordinary_line, felt.clone()).should_evict(Duration::ZERO));
-        assert!(after(Duration::ZERO, 1 << 30, felt).should_evict(grace));
+        let typical_link_bytes = bytes_in(grace, 100 << 10);
+        assert!(after(grace, 100_000, active.clone()).should_evict(Duration::ZERO));
+        assert!(!after(grace / 2, 0, active.clone()).should_evict(Duration::ZERO));
+        assert!(!after(grace, typical_link_bytes, active.clone()).should_evict(Duration::ZERO));
+        assert!(after(Duration::ZERO, 1 << 30, active).should_evict(grace));
         assert!(!after(grace, 100_000, Shortage::default()).should_evict(grace));
     }
 

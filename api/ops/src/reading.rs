@@ -38,11 +38,11 @@ pub enum ReadOutcome {
     /// The object, and what of it is wanted, now that `If-Range` was judged.
     Reading(ReadRange, OpenObject),
     /// The client has it already.
-    NotModified(Known),
+    NotModified(ObjectMetadata),
 }
 
 /// What is known of an object that is not read.
-pub struct Known {
+pub struct ObjectMetadata {
     /// Its manifest.
     pub manifest: Arc<Manifest>,
     /// What belongs to it beside that.
@@ -51,14 +51,14 @@ pub struct Known {
     pub version_id: Option<VersionId>,
 }
 
-impl Known {
+impl ObjectMetadata {
     /// Without the attributes that the requester may not see.
     pub fn visible_to(self, access: &AccessRequest, config: &Config) -> Self {
         Self { attributes: access.visible(config, &self.attributes).into_owned(), ..self }
     }
 
     /// What an object that was opened is known to be.
-    pub fn from_reading(OpenObject { manifest, attributes, version_id, .. }: OpenObject) -> Self {
+    pub fn from_open_object(OpenObject { manifest, attributes, version_id, .. }: OpenObject) -> Self {
         Self { manifest, attributes, version_id }
     }
 }
@@ -99,17 +99,19 @@ impl ReadRequest {
             _ => ReadScope::Bytes,
         };
         let customer = self.key.as_ref();
-        let not_modified = |reading| {
-            ReadOutcome::NotModified(Known::from_reading(reading).visible_to(access, &backend.config()))
+        let not_modified = |object| {
+            ReadOutcome::NotModified(
+                ObjectMetadata::from_open_object(object).visible_to(access, &backend.config()),
+            )
         };
         match decrypt(backend, access, key, self.version, to_read.0).await {
-            Ok(mut reading) => {
-                unlock(backend, access, &mut reading, customer, scope).await?;
-                if self.is_not_modified(&reading.manifest)? {
-                    return Ok(not_modified(reading));
+            Ok(mut object) => {
+                unlock(backend, access, &mut object, customer, scope).await?;
+                if self.is_not_modified(&object.manifest)? {
+                    return Ok(not_modified(object));
                 }
-                if self.range_applies(&reading.manifest) {
-                    return Ok(ReadOutcome::Reading(self.range, reading));
+                if self.range_applies(&object.manifest) {
+                    return Ok(ReadOutcome::Reading(self.range, object));
                 }
             }
             Err(error @ (ReadError::Range { .. } | ReadError::NoSuchPart)) => {
@@ -124,12 +126,12 @@ impl ReadRequest {
             }
             Err(error) => return Err(error.into()),
         }
-        let mut reading = decrypt(backend, access, key, self.version, to_read.1).await?;
-        unlock(backend, access, &mut reading, customer, scope).await?;
-        if self.is_not_modified(&reading.manifest)? {
-            return Ok(not_modified(reading));
+        let mut object = decrypt(backend, access, key, self.version, to_read.1).await?;
+        unlock(backend, access, &mut object, customer, scope).await?;
+        if self.is_not_modified(&object.manifest)? {
+            return Ok(not_modified(object));
         }
-        Ok(ReadOutcome::Reading(ReadRange::All, reading))
+        Ok(ReadOutcome::Reading(ReadRange::All, object))
     }
 
     /// The range is as asked for: `If-Range`, if it is there, names this object.
@@ -161,13 +163,13 @@ pub async fn decrypt(
         access = Cow::Owned(with_object_state(backend, &access, key, version).await?.into_owned());
         opened = backend.get(&*access, key, version, requested).await;
     }
-    let reading = opened
+    let object = opened
         .map_err(|error| if must_hide_absence(backend, &access, key, &error) { denied() } else { error })?;
     // It may have become another one since it was looked at.
-    if access.is_stale_for(&reading.attributes) {
-        access.with_object(Some(reading.attributes.clone())).check(&backend.config())?;
+    if access.is_stale_for(&object.attributes) {
+        access.with_object(Some(object.attributes.clone())).check(&backend.config())?;
     }
-    Ok(reading)
+    Ok(object)
 }
 
 /// Decides by what is known before a body is read, and of the object if the decision depends on it: that is known afterwards.
@@ -224,7 +226,7 @@ pub(super) async fn with_object_state<'a>(
         return Ok(Cow::Borrowed(access));
     }
     let seen = match backend.get(&LookupAccess(access), key, version, ReadRange::Head).await {
-        Ok(reading) => Some(reading.attributes),
+        Ok(object) => Some(object.attributes),
         Err(ReadError::NoSuchKey | ReadError::NoSuchVersion | ReadError::Marker { .. }) => None,
         Err(error) => return Err(error),
     };

@@ -45,7 +45,7 @@ pub struct Requester {
     arrival: Option<RequestContext>,
     session: Option<Arc<Session>>,
     /// Condition keys for everything that it requests. They override those of the request's head.
-    facts: Vec<Arc<[ConditionValue]>>,
+    condition_values: Vec<Arc<[ConditionValue]>>,
 }
 
 /// How a request came, and what became of it.
@@ -179,7 +179,7 @@ impl Requester {
             secret_key: secret_key.into(),
             arrival: None,
             session: None,
-            facts: Vec::new(),
+            condition_values: Vec::new(),
         }
     }
 
@@ -199,14 +199,14 @@ impl Requester {
     }
 
     /// The same, of a request of which this is known.
-    pub fn with_arrival(mut self, arrival: Option<&RequestContext>) -> Self {
+    pub fn with_request_context(mut self, arrival: Option<&RequestContext>) -> Self {
         self.arrival = arrival.cloned();
         self
     }
 
     /// Adds condition keys that come from the connection or the body.
-    pub fn with_condition_keys(mut self, facts: Vec<ConditionValue>) -> Self {
-        self.facts.push(facts.into());
+    pub fn with_condition_keys(mut self, values: Vec<ConditionValue>) -> Self {
+        self.condition_values.push(values.into());
         self
     }
 
@@ -356,7 +356,7 @@ impl Requester {
                 condition_source.add_to(&mut context);
             }
         }
-        self.facts.iter().for_each(|facts| overwrite(&mut context, facts));
+        self.condition_values.iter().for_each(|facts| overwrite(&mut context, facts));
         context
     }
 }
@@ -370,9 +370,9 @@ fn base_context() -> Context {
     context
 }
 
-fn overwrite(context: &mut Context, facts: &[ConditionValue]) {
-    facts.iter().for_each(|(key, _)| context.remove(key));
-    facts.iter().for_each(|(key, value)| context.add(key, &**value));
+fn overwrite(context: &mut Context, values: &[ConditionValue]) {
+    values.iter().for_each(|(key, _)| context.remove(key));
+    values.iter().for_each(|(key, value)| context.add(key, &**value));
 }
 
 /// The rules that come with who asks.

@@ -85,11 +85,11 @@ pub(super) async fn has_just_ended(
     key: &ObjectKey,
     version: Option<VersionRef>,
 ) -> bool {
-    let visitor = LookupAccess(access);
-    let found = backend.get(&visitor, key, version, ReadRange::Head).await;
+    let lookup = LookupAccess(access);
+    let found = backend.get(&lookup, key, version, ReadRange::Head).await;
     let retention = found.ok().and_then(|found| found.attributes.retention);
     match retention.filter(|retention| retention.until_ms <= now_ms()) {
-        Some(retention) => backend.wait_for_time(&visitor, key, retention.until_ms).await,
+        Some(retention) => backend.wait_for_time(&lookup, key, retention.until_ms).await,
         None => false,
     }
 }

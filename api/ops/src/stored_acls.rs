@@ -33,9 +33,9 @@ pub fn bucket_acl(bucket: &Bucket, settings: &BucketSettings) -> Arc<Acl> {
         let text = settings.documents.get(ACL).filter(|_| are_enabled(settings));
         Acl::from_text(&bucket.owner, text.map(String::as_str))
     };
-    let known = settings.memo.get_or_init(read);
+    let cached = settings.memo.get_or_init(read);
     // The buckets of a user who was removed are root's.
-    if known.owner == bucket.owner { known } else { Arc::new(read()) }
+    if cached.owner == bucket.owner { cached } else { Arc::new(read()) }
 }
 
 /// The list of an object, as it counts.
@@ -102,7 +102,7 @@ mod tests {
 
     #[test]
     fn acls_are_disabled_by_default() {
-        for (ownership, counts) in [
+        for (ownership, is_enabled) in [
             (None, false),
             (Some("BucketOwnerEnforced"), false),
             (Some("<odd/>"), false),
@@ -110,7 +110,7 @@ mod tests {
             (Some("ObjectWriter"), true),
             (Some(""), true),
         ] {
-            assert_eq!(are_enabled(&settings_with(ownership)), counts, "{ownership:?}");
+            assert_eq!(are_enabled(&settings_with(ownership)), is_enabled, "{ownership:?}");
         }
     }
 

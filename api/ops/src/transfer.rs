@@ -88,7 +88,7 @@ impl OpenBucket {
     }
 
     /// Says that a change is an event, if the bucket wants to be told of it.
-    pub fn notice(&self, kind: EventKind, key: &ObjectKey, at_ms: u64) -> Option<EventNotification> {
+    pub fn notification(&self, kind: EventKind, key: &ObjectKey, at_ms: u64) -> Option<EventNotification> {
         let rules = NotificationRules::for_bucket(&self.settings)?;
         let rule = rules.find(kind, key)?;
         let (target, _) = parse_arn(&rule.arn)?;
@@ -131,7 +131,7 @@ impl OpenBucket {
         stored_acls::assign_owner(&mut attributes, &self.bucket, &self.settings, self.writer.as_deref());
         let event_kind =
             self.event_origin.as_ref().map(|event_origin| event_origin.event_kind).unwrap_or_default();
-        let notice = self.notice(event_kind, key, now_ms);
+        let notice = self.notification(event_kind, key, now_ms);
         let is_plain = !self.has_versions() && attributes == Attributes::default() && notice.is_none();
         let versioning = self.settings.versioning;
         (!is_plain).then(|| NewVersion {

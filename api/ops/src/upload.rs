@@ -31,10 +31,10 @@ pub async fn create(
     access: &AccessRequest,
     key: &ObjectKey,
     mut headers: Headers,
-    encrypting: &WriteEncryption,
+    write_encryption: &WriteEncryption,
     checksum: Option<(ChecksumKind, bool)>,
 ) -> Result<UploadId, OpError> {
-    encrypting.add_to_headers(&mut headers);
+    write_encryption.add_to_headers(&mut headers);
     attributes::admit(&headers, backend.level()).map_err(|error| OpError::LevelTooLow(error.to_string()))?;
     let sent = Mutex::new(None);
     let created_ms = now_ms();
@@ -44,11 +44,11 @@ pub async fn create(
         *sent.lock() = Some(id);
         let mut headers = headers.clone();
         // The object belongs to who begins it, whoever completes it.
-        let guest = initiator.as_deref().filter(|initiator| *initiator != bucket.owner);
-        attributes::put_owner(&mut headers, bucket.writer.as_deref().or(guest));
+        let foreign_initiator = initiator.as_deref().filter(|initiator| *initiator != bucket.owner);
+        attributes::put_owner(&mut headers, bucket.writer.as_deref().or(foreign_initiator));
         IndexCommand::CreateUpload { bucket: bucket.id, key: key.clone(), headers, checksum, created_ms }
     };
-    let authoriser = encrypting.guard(access);
+    let authoriser = write_encryption.guard(access);
     let done = backend.commit(&authoriser, key, &command).await;
     done.map_err(
         |error| if authoriser.has_changed() { WriteError::EncryptionChanged.into() } else { error },
@@ -189,7 +189,7 @@ pub async fn wait_for_move(
         Err(error) => return Err(error),
     };
     let (headers, attributes) = attributes::split(manifest.headers.clone());
-    let encrypting =
+    let write_encryption =
         WriteEncryption::for_completion(backend, access, attributes.encryption.as_deref()).await?;
     // Of the bucket by which the command was authorised last.
     let has_versions = AtomicBool::new(false);
@@ -203,7 +203,7 @@ pub async fn wait_for_move(
             Some(new) => IndexCommand::CompleteVersion { bucket, key, upload, precondition, manifest, new },
         }
     };
-    let authoriser = encrypting.guard(access);
+    let authoriser = write_encryption.guard(access);
     let done = backend.commit(&authoriser, key, &command).await;
     let done =
         done.map_err(
@@ -269,7 +269,7 @@ fn assemble(
         ));
     }
     let checksum = checksum(view, &parts, completion)?;
-    let of_part = |part: &&Part| PartRef { number: part.number, version: part.version, bytes: part.size };
+    let to_part_ref = |part: &&Part| PartRef { number: part.number, version: part.version, bytes: part.size };
     Ok(Manifest {
         version: NO_COMMAND,
         size,
@@ -277,7 +277,7 @@ fn assemble(
         modified_ms: now_ms(),
         checksums: checksum.into_iter().collect(),
         headers: view.headers.clone(),
-        body: Body::Parts { upload: view.upload, parts: parts.iter().map(of_part).collect() },
+        body: Body::Parts { upload: view.upload, parts: parts.iter().map(to_part_ref).collect() },
     })
 }
 
@@ -302,8 +302,9 @@ fn checksum(
         let text = "The x-amz-checksum-type of CompleteMultipartUpload does not match that of CreateMultipartUpload.";
         return Err(OpError::Invalid(text.into()));
     }
-    let of_kind = |part: &&Part| part.checksums.iter().find(|checksum| checksum.kind == kind).cloned();
-    let sums: Vec<(u64, Option<Checksum>)> = parts.iter().map(|part| (part.size, of_kind(part))).collect();
+    let find_checksum = |part: &&Part| part.checksums.iter().find(|checksum| checksum.kind == kind).cloned();
+    let sums: Vec<(u64, Option<Checksum>)> =
+        parts.iter().map(|part| (part.size, find_checksum(part))).collect();
     let sums: Vec<(u64, Option<&Checksum>)> = sums.iter().map(|(size, sum)| (*size, sum.as_ref())).collect();
     let whole = from_parts(kind, full_object, &sums);
     match (&completion.checksum, &whole) {

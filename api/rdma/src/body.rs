@@ -170,7 +170,9 @@ impl Push<'_> {
     async fn grant(&mut self, context: &SessionContext, size: u64) -> Result<(), SourceError> {
         while self.open.len() < CHUNKS_OPEN_MAX && self.granted < size {
             let bytes = usize::try_from(size - self.granted).unwrap_or(usize::MAX).min(CHUNK_BYTES);
-            let Some((mut buffer, permit)) = lend(&context.lender, bytes, self.open.is_empty()).await? else {
+            let Some((mut buffer, permit)) =
+                lease_chunk(&context.allocator, bytes, self.open.is_empty()).await?
+            else {
                 return Ok(());
             };
             // A client that says to have written and has not must not learn, by guessing at digests, what was here before.
@@ -223,12 +225,14 @@ impl Pull {
             && let Some(range) = self.ranges.front_mut()
         {
             let bytes = (range.bytes as usize).min(CHUNK_BYTES);
-            let Some((buffer, permit)) = lend(&context.lender, bytes, self.reads.is_empty()).await? else {
+            let Some((buffer, permit)) =
+                lease_chunk(&context.allocator, bytes, self.reads.is_empty()).await?
+            else {
                 return Ok(());
             };
-            let now = bytes as u32;
-            let from = range.sub(0, now).ok_or(SourceError::Truncated)?;
-            match range.sub(now, range.bytes - now).filter(|remaining| remaining.bytes > 0) {
+            let length = bytes as u32;
+            let from = range.sub(0, length).ok_or(SourceError::Truncated)?;
+            match range.sub(length, range.bytes - length).filter(|remaining| remaining.bytes > 0) {
                 Some(remaining) => *range = remaining,
                 None => drop(self.ranges.pop_front()),
             }
@@ -259,13 +263,13 @@ impl Pull {
     }
 }
 
-async fn lend(
-    lender: &ClientAllocator,
+async fn lease_chunk(
+    allocator: &ClientAllocator,
     bytes: usize,
     wait: bool,
 ) -> Result<Option<(Buffer, Permit)>, SourceError> {
-    match lender.try_lease(bytes) {
-        None if wait => lender.lease(bytes).await.map(Some).map_err(|_| SourceError::NoMemory),
+    match allocator.try_lease(bytes) {
+        None if wait => allocator.lease(bytes).await.map(Some).map_err(|_| SourceError::NoMemory),
         lent => Ok(lent),
     }
 }

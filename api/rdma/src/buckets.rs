@@ -70,9 +70,9 @@ impl SessionContext {
             .map(name_and_creation_time)
             .collect();
         let limit = usize::try_from(listing.limit).unwrap_or(usize::MAX);
-        let is_cut = found.len() > limit;
+        let is_truncated = found.len() > limit;
         found.truncate(limit);
-        let next = found.last().filter(|_| is_cut).map(|(name, _)| name.clone());
+        let next = found.last().filter(|_| is_truncated).map(|(name, _)| name.clone());
         let entries = found.len() as u64;
         let mut stream = EntryStream::new(self, listing.window, state)?;
         for (key, modified_ms) in found {

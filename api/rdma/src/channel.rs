@@ -38,9 +38,9 @@ impl Outgoing {
     ) -> Result<Completion<()>, OperationError> {
         let mut sealer = self.sealer.lock().await;
         let frame = frame(&sealer, message)?;
-        let placed = self.connection.post_write_then_send(source, to, frame).await?;
+        let completion = self.connection.post_write_then_send(source, to, frame).await?;
         sealer.advance();
-        Ok(placed)
+        Ok(completion)
     }
 }
 

@@ -41,13 +41,13 @@ pub(super) struct SessionContext {
     pub(super) shared: Arc<GroupNetwork>,
     pub(super) requester: Requester,
     pub(super) outgoing: Outgoing,
-    pub(super) lender: ClientAllocator,
+    pub(super) allocator: ClientAllocator,
     /// Lists of parts that are incomplete.
     pub(super) part_lists: Semaphore,
     pub(super) slots: Slots,
     /// Requests that are not answered, and what may follow them.
     pub(super) running: Mutex<HashMap<u32, Option<FollowUpSender>>>,
-    pub(super) member: UserConnection,
+    pub(super) user_connection: UserConnection,
 }
 
 /// A request that came in a slot.
@@ -148,7 +148,7 @@ impl SessionContext {
         let sent = match last {
             Some((source, to, permit)) => match self.outgoing.write_then_send(source, to, &reply).await {
                 // The memory counts as the user's until the device has let go of it; a client's own pool sees to itself.
-                Ok(placed) if permit.is_some() => placed.await,
+                Ok(completion) if permit.is_some() => completion.await,
                 Ok(_) => Ok(()),
                 Err(error) => Err(error),
             },
@@ -165,7 +165,7 @@ impl SessionContext {
     /// The native protocol has codes of errors, and no other status.
     fn log(&self, RequestState { started, audit, .. }: &RequestState, result: &Result<Response, Rejection>) {
         let duration = started.elapsed();
-        let before_ms = u64::try_from(duration.as_millis()).unwrap_or_default();
+        let duration_ms = u64::try_from(duration.as_millis()).unwrap_or_default();
         let sent = match result {
             Ok(Response::Read { range: (first, end), .. }) => end - first,
             _ => 0,
@@ -173,7 +173,7 @@ impl SessionContext {
         let arrival = audit.arrival.as_ref();
         let verdict = arrival.and_then(RequestContext::verdict);
         self.shared.audit.write(&Record {
-            time_ms: now_ms().saturating_sub(before_ms),
+            time_ms: now_ms().saturating_sub(duration_ms),
             request_id: arrival.map_or("", |arrival| &*arrival.id),
             source: None,
             transport: "rdma",

@@ -113,16 +113,17 @@ impl SessionContext {
 }
 
 fn listing_access(access: &AccessRequest, operation: &str, listing: &Listing) -> AccessRequest {
-    let facts = [
+    let condition_keys = [
         ("s3:prefix", listing.prefix.clone()),
         ("s3:delimiter", listing.delimiter.clone()),
         ("s3:max-keys", listing.limit.to_string()),
     ];
     // Over HTTP, too, the prefix of everything is an empty one, and no delimiter is none.
-    let facts = facts.into_iter().filter(|(key, value)| *key != "s3:delimiter" || !value.is_empty());
-    let facts = facts.map(|(key, value)| (key.to_owned(), value)).collect();
+    let condition_keys =
+        condition_keys.into_iter().filter(|(key, value)| *key != "s3:delimiter" || !value.is_empty());
+    let condition_keys = condition_keys.map(|(key, value)| (key.to_owned(), value)).collect();
     for_operation(access, operation, None, VersionSelector::None, &Headers::default())
-        .with_condition_keys(facts)
+        .with_condition_keys(condition_keys)
 }
 
 pub(super) fn invalid_token() -> Rejection {

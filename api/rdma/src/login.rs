@@ -86,9 +86,9 @@ impl Authenticator {
         let Received::Message(message) = connection.recv().await? else { return Err(LoginError::Unexpected) };
         let login = Login::from_bytes(&message)?;
         let (name, binding) = (connection.provider().to_string(), connection.channel_binding());
-        let carrier = TransportBinding::new(&name, binding, connection.wanted_encryption(), greetings.0);
-        let carrier = carrier.ok_or(LoginError::PlainText)?;
-        match self.verify(&login, greetings, carrier).await {
+        let transport = TransportBinding::new(&name, binding, connection.wanted_encryption(), greetings.0);
+        let transport = transport.ok_or(LoginError::PlainText)?;
+        match self.verify(&login, greetings, transport).await {
             Ok((client, secrets)) => {
                 send_response(connection, &LoginResponse::Accepted(secrets.gateway_proof())).await?;
                 Ok((client, secrets.session_keys()))
@@ -104,14 +104,15 @@ impl Authenticator {
         &self,
         login: &Login,
         greetings: (&Greeting, &Greeting),
-        carrier: TransportBinding,
+        transport: TransportBinding,
     ) -> Result<(Client, Secrets), native::Refusal> {
         let today = i64::try_from(now_ms() / MS_PER_DAY).unwrap_or(i64::MAX);
         let is_recent = day_number(&login.date).is_some_and(|day| (day - today).abs() <= DATE_SKEW_DAYS_MAX);
         let is_plausible = login.is_well_formed() && is_recent && login.region == self.region;
-        let check_proof = |config: &Config| self.check_proof(config, login, greetings, carrier, is_plausible);
-        if let Ok(believed) = check_proof(&self.backend.config()) {
-            return Ok(believed);
+        let check_proof =
+            |config: &Config| self.check_proof(config, login, greetings, transport, is_plausible);
+        if let Ok(verified) = check_proof(&self.backend.config()) {
+            return Ok(verified);
         }
         let newest = self.refresher.refreshed().await.map_err(|error: OpError| Rejection::from(error))?;
         check_proof(&newest).map_err(native::Refusal::from)
@@ -122,7 +123,7 @@ impl Authenticator {
         config: &Config,
         login: &Login,
         greetings: (&Greeting, &Greeting),
-        carrier: TransportBinding,
+        transport: TransportBinding,
         is_plausible: bool,
     ) -> Result<(Client, Secrets), Rejection> {
         let (access_key, token) = login.credentials();
@@ -132,7 +133,7 @@ impl Authenticator {
         let secret = known.as_ref().unwrap_or(&self.dummy_secret);
         let key = SigningKey::derive(secret, &login.date, &login.region);
         let names = (login.access_key.as_str(), login.date.as_str(), login.region.as_str());
-        let secrets = Secrets::new(key, greetings.0, greetings.1, carrier, names);
+        let secrets = Secrets::new(key, greetings.0, greetings.1, transport, names);
         let is_proved = secrets.verify_client_proof(login.proof);
         if !(is_proved && is_plausible && known.is_some()) {
             return Err(invalid_credentials());

@@ -167,8 +167,8 @@ impl ClientAllocator {
 
     /// Memory for a slot, which a client keeps as long as it stays: only while there is plenty.
     pub(super) fn try_slot(&self, bytes: usize) -> Option<Buffer> {
-        let plenty = self.pool.free_bytes() > self.pool.capacity_bytes() / 2;
-        plenty.then(|| self.pool.try_lease(bytes)).flatten()
+        let has_headroom = self.pool.free_bytes() > self.pool.capacity_bytes() / 2;
+        has_headroom.then(|| self.pool.try_lease(bytes)).flatten()
     }
 }
 

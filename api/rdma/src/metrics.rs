@@ -31,8 +31,8 @@ pub(super) struct Outcome {
 impl RequestMetricsRecorder {
     pub(super) fn new(requests: &RequestCounters, request: &Request, config: &Config) -> Self {
         let (name, _) = VersionSelector::split(&request.bucket);
-        let itself = native::buckets::parse_resource(name);
-        let name = itself.unwrap_or(name);
+        let bucket_resource = native::buckets::parse_resource(name);
+        let name = bucket_resource.unwrap_or(name);
         let exists = |name: &str| BucketName::new(name).is_ok_and(|name| config.buckets.contains_key(&name));
         let bucket = requests.has_bucket_counters() && exists(name);
         let received = match &request.operation {
@@ -42,7 +42,7 @@ impl RequestMetricsRecorder {
             _ => 0,
         };
         Self {
-            operation: Operation::from_native(&request.operation, itself.is_some()),
+            operation: Operation::from_native(&request.operation, bucket_resource.is_some()),
             bucket: bucket.then(|| requests.bucket(name, exists)).flatten(),
             path: format!("/{name}/{}", request.key),
             received,
@@ -69,7 +69,7 @@ impl RequestMetricsRecorder {
             sent: outcome.sent,
             bucket: self.bucket.as_deref(),
         };
-        requests.record(&record, || SlowRequest {
+        requests.latencies(&record, || SlowRequest {
             time_ms: now_ms().saturating_sub(took.as_millis() as u64),
             id: id(),
             path: percent_encode(&self.path),
@@ -106,10 +106,10 @@ mod tests {
 
     #[test]
     fn server_errors_are_distinguished_from_client_errors() {
-        let of = |error: Rejection| Outcome::from_result(&Err(error), Instant::now()).status / 100;
-        assert_eq!(of(slow_down()), 5);
-        assert_eq!(of(Rejection::new("NoSuchKey", "")), 4);
-        assert_eq!(of(Rejection::new("InsufficientStorage", "").with_status(507)), 5);
+        let status_class = |error: Rejection| Outcome::from_result(&Err(error), Instant::now()).status / 100;
+        assert_eq!(status_class(slow_down()), 5);
+        assert_eq!(status_class(Rejection::new("NoSuchKey", "")), 4);
+        assert_eq!(status_class(Rejection::new("InsufficientStorage", "").with_status(507)), 5);
         assert_eq!(Outcome::from_result(&Ok(Response::Deleted), Instant::now()).status, 200);
     }
 }

@@ -11,7 +11,7 @@ use tenfour_ops::conditions::{Conditions, ETagMatch, IfRange};
 use tenfour_ops::delete::{self, Deleted, Deletion};
 use tenfour_ops::encryption::{WriteEncryption, may_reveal_checksums, response_headers};
 use tenfour_ops::headers::{check_size, is_stored};
-use tenfour_ops::reading::{self, Known, ReadOutcome};
+use tenfour_ops::reading::{self, ObjectMetadata, ReadOutcome};
 use tenfour_ops::rejection::{Rejection, slow_down};
 use tenfour_ops::requester::AccessRequest;
 use tenfour_ops::transfer::{Destination, OpenObject, ReadError, ReadRange, Stored, Summary};
@@ -49,10 +49,10 @@ pub(super) fn for_operation(
     let header = |name: &str| headers.get(name);
     let actions = actions::for_operation(operation, version.is_some()).unwrap_or_default();
     let actions = [actions, &actions::for_put_headers(header)].concat();
-    let mut known = condition_keys::from_version(version);
-    known.extend(condition_keys::from_headers(header));
-    known.extend(condition_keys::from_operation(operation));
-    access.for_actions(&actions, key).with_condition_keys(known)
+    let mut keys = condition_keys::from_version(version);
+    keys.extend(condition_keys::from_headers(header));
+    keys.extend(condition_keys::from_operation(operation));
+    access.for_actions(&actions, key).with_condition_keys(keys)
 }
 
 /// A key, checked.
@@ -122,7 +122,7 @@ fn build_read_request(
         native::IfRange::Is(tag) => IfRange::Is(tag),
         native::IfRange::Date(seconds) => IfRange::Date(seconds),
     });
-    let requested = match read.range {
+    let requested_range = match read.range {
         Range::All => ReadRange::All,
         Range::From(first, Some(end)) if end <= first => {
             return Err(Rejection::new("InvalidArgument", "The range ends before it begins."));
@@ -136,10 +136,13 @@ fn build_read_request(
         }
     };
     let version = parse_version(versions)?;
-    Ok(reading::ReadRequest { version, range: requested, conditions, if_range, key, checksums: false })
+    Ok(reading::ReadRequest { version, range: requested_range, conditions, if_range, key, checksums: false })
 }
 
-fn info(Known { manifest, attributes, version_id }: &Known, parts: Option<u32>) -> ObjectInfo {
+fn object_info(
+    ObjectMetadata { manifest, attributes, version_id }: &ObjectMetadata,
+    parts: Option<u32>,
+) -> ObjectInfo {
     let mut headers = manifest.headers.clone();
     let encryption = response_headers::for_object(attributes.encryption.as_deref(), None);
     let attribute_headers =
@@ -171,13 +174,14 @@ impl SessionContext {
             ReadOutcome::NotModified(known) => {
                 Ok(Response::NotModified { object: self.head_info(access, &known, None) })
             }
-            ReadOutcome::Reading(requested, reading) => {
-                let (parts, range) = (part_count(requested, reading.parts), reading.range);
-                let known = Known::from_reading(reading).visible_to(access, &self.shared.backend.config());
+            ReadOutcome::Reading(requested_range, reading) => {
+                let (parts, range) = (part_count(requested_range, reading.parts), reading.range);
+                let known = ObjectMetadata::from_open_object(reading)
+                    .visible_to(access, &self.shared.backend.config());
                 let size = known.manifest.size;
-                let range = match requested {
+                let range = match requested_range {
                     ReadRange::Part(_) => range,
-                    _ => requested.resolve(size).ok_or(ReadError::Range { size })?,
+                    _ => requested_range.resolve(size).ok_or(ReadError::Range { size })?,
                 };
                 Ok(Response::Object { object: self.head_info(access, &known, parts), range })
             }
@@ -185,8 +189,8 @@ impl SessionContext {
     }
 
     /// What is told of an object whose bytes are not read: its checksums too, unless its key is refused to who asks.
-    fn head_info(&self, access: &AccessRequest, known: &Known, parts: Option<u32>) -> ObjectInfo {
-        let mut object = info(known, parts);
+    fn head_info(&self, access: &AccessRequest, known: &ObjectMetadata, parts: Option<u32>) -> ObjectInfo {
+        let mut object = object_info(known, parts);
         if !may_reveal_checksums(&*self.shared.backend, access, known.attributes.encryption.as_deref()) {
             object.checksums.clear();
         }
@@ -217,11 +221,11 @@ impl SessionContext {
         let access = &encryption::with_customer_key_conditions(access, state.customer_key.as_ref());
         let key = object_key(key)?;
         let read_request = build_read_request(read, versions, state.customer_key.take())?;
-        let (requested, reading) = match read_request.get(&*self.shared.backend, access, &key).await? {
+        let (requested_range, reading) = match read_request.get(&*self.shared.backend, access, &key).await? {
             ReadOutcome::NotModified(known) => {
                 return Ok((Response::NotModified { object: self.head_info(access, &known, None) }, None));
             }
-            ReadOutcome::Reading(requested, reading) => (requested, reading),
+            ReadOutcome::Reading(requested_range, reading) => (requested_range, reading),
         };
         let OpenObject { manifest, attributes, version_id, parts, range, transports, mut body } = reading;
         state.transports = transports;
@@ -243,9 +247,12 @@ impl SessionContext {
             }
         }
         let (digest, last) = writer.finish();
-        let known =
-            Known { manifest, attributes, version_id }.visible_to(access, &self.shared.backend.config());
-        Ok((Response::Read { object: info(&known, part_count(requested, parts)), range, digest }, last))
+        let known = ObjectMetadata { manifest, attributes, version_id }
+            .visible_to(access, &self.shared.backend.config());
+        Ok((
+            Response::Read { object: object_info(&known, part_count(requested_range, parts)), range, digest },
+            last,
+        ))
     }
 
     pub(super) async fn put(
@@ -264,8 +271,9 @@ impl SessionContext {
         let precondition = precondition(wire_precondition);
         let access = &access.with_condition_keys(condition_keys::from_precondition(&precondition));
         retention::admit(&*self.shared.backend, access, &headers).await?;
-        let encrypting = WriteEncryption::new(&*self.shared.backend, access, requested_encryption).await?;
-        encrypting.add_to_headers(&mut headers);
+        let write_encryption =
+            WriteEncryption::new(&*self.shared.backend, access, requested_encryption).await?;
+        write_encryption.add_to_headers(&mut headers);
         let key = object_key(key)?;
         let access =
             &reading::with_conditional_access(&*self.shared.backend, access, &key, &precondition).await?;
@@ -276,7 +284,7 @@ impl SessionContext {
         }
         let kind = content.checksum_kind.unwrap_or(DEFAULT_CHECKSUM);
         let Stored { summary, version_id, .. } =
-            self.store(access, (to, &encrypting), content, kind, state).await?;
+            self.store(access, (to, &write_encryption), content, kind, state).await?;
         let Summary { etag, checksums } = summary;
         Ok(match versions {
             VersionSelector::Report => {
@@ -291,14 +299,14 @@ impl SessionContext {
     pub(super) async fn store(
         &self,
         access: &AccessRequest,
-        (to, encrypting): (Destination, &WriteEncryption),
+        (to, write_encryption): (Destination, &WriteEncryption),
         content: Content,
         kind: ChecksumKind,
         state: &mut RequestState,
     ) -> Result<Stored, Rejection> {
         let expected = Expected::from_content(&content, kind)?;
         let mut body = Body::open(self, content, expected, state)?;
-        let stored = encrypting.store(&*self.shared.backend, access, to, &mut body).await;
+        let stored = write_encryption.store(&*self.shared.backend, access, to, &mut body).await;
         if stored.is_err() {
             body.drain().await;
         }
@@ -328,8 +336,8 @@ impl SessionContext {
     }
 }
 
-fn part_count(requested: ReadRange, parts: Option<u32>) -> Option<u32> {
-    if matches!(requested, ReadRange::Part(_)) { parts } else { None }
+fn part_count(requested_range: ReadRange, parts: Option<u32>) -> Option<u32> {
+    if matches!(requested_range, ReadRange::Part(_)) { parts } else { None }
 }
 
 /// The bytes of a GET on their way into the client's memory: copied once into memory of the door, hashed there, and written.
@@ -379,13 +387,13 @@ impl<'a> Writer<'a> {
                 }
             };
             let space = chunk.buffer.get_mut(chunk.filled..).unwrap_or_default();
-            let (now, rest) = data.split_at(data.len().min(space.len()));
-            if let Some(space) = space.get_mut(..now.len()) {
-                space.copy_from_slice(now);
+            let (head, rest) = data.split_at(data.len().min(space.len()));
+            if let Some(space) = space.get_mut(..head.len()) {
+                space.copy_from_slice(head);
             }
-            self.hasher.update(now);
-            chunk.filled += now.len();
-            self.copied += now.len() as u64;
+            self.hasher.update(head);
+            chunk.filled += head.len();
+            self.copied += head.len() as u64;
             self.chunk = Some(chunk);
             data = rest;
         }
@@ -398,12 +406,12 @@ impl<'a> Writer<'a> {
         let offset = self.copied;
         loop {
             if self.posted.len() < CHUNKS_OPEN_MAX
-                && let Some((buffer, permit)) = self.context.lender.try_lease(bytes)
+                && let Some((buffer, permit)) = self.context.allocator.try_lease(bytes)
             {
                 return Ok(Chunk { buffer, permit, filled: 0, offset });
             }
             let Some((completion, permit)) = self.posted.pop_front() else {
-                let (buffer, permit) = self.context.lender.lease(bytes).await.map_err(|_| slow_down())?;
+                let (buffer, permit) = self.context.allocator.lease(bytes).await.map_err(|_| slow_down())?;
                 return Ok(Chunk { buffer, permit, filled: 0, offset });
             };
             completion.await.map_err(connection_lost)?;

@@ -127,8 +127,8 @@ impl RdmaServer {
     async fn run_until(self, mut shutdown: BoxFuture<'static, ()>) {
         let Self { shared, authenticator, memory, listeners, config, connections } = self;
         let (stop, stopped) = watch::channel(false);
-        let (newest, config_now) = watch::channel(shared.backend.config());
-        let following = tokio::spawn(watch_config(shared.backend.clone(), newest));
+        let (newest, config_updates) = watch::channel(shared.backend.config());
+        let config_watcher = tokio::spawn(watch_config(shared.backend.clone(), newest));
         let (sender, mut arriving) = mpsc::channel(1);
         let mut accepting = JoinSet::new();
         for listener in listeners {
@@ -152,13 +152,14 @@ impl RdmaServer {
             let (shared, authenticator, peer) =
                 (shared.clone(), authenticator.clone(), unauthenticated.admit());
             let encryption = config.encryption;
-            let entering = PendingClient { shared, authenticator, encryption, client_memory, permit, peer };
-            sessions.spawn(entering.run(incoming, stopped.clone(), config_now.clone()));
+            let pending_client =
+                PendingClient { shared, authenticator, encryption, client_memory, permit, peer };
+            sessions.spawn(pending_client.run(incoming, stopped.clone(), config_updates.clone()));
         }
         accepting.abort_all();
         let _ = stop.send(true);
         while sessions.join_next().await.is_some() {}
-        following.abort();
+        config_watcher.abort();
     }
 }
 

@@ -86,14 +86,14 @@ impl Session {
         memory: &ClientMemory,
     ) -> Option<Self> {
         let outgoing = Outgoing::new(connection.clone(), keys.to_client);
-        let Some(member) = shared.users.join(&client.account()) else {
+        let Some(user_connection) = shared.users.join(&client.account()) else {
             send_close_notice(&outgoing, slow_down()).await;
             return None;
         };
         let has_private_pool = connection.provider() == Provider::Shm;
-        let share = (!has_private_pool).then(|| member.memory.clone());
-        let lender = ClientAllocator::new(memory.pool().clone(), share);
-        let (slots, granted) = Slots::grant(connection.clone(), &lender);
+        let share = (!has_private_pool).then(|| user_connection.memory.clone());
+        let allocator = ClientAllocator::new(memory.pool().clone(), share);
+        let (slots, granted) = Slots::grant(connection.clone(), &allocator);
         let welcome = Welcome {
             slots: granted,
             requests_max: REQUESTS_MAX as u32,
@@ -104,11 +104,11 @@ impl Session {
             shared,
             requester: client.requester.clone().with_condition_keys(condition_keys(&connection)),
             outgoing,
-            lender,
+            allocator,
             part_lists: Semaphore::new(super::uploads::PART_LISTS_MAX),
             slots,
             running: Mutex::default(),
-            member,
+            user_connection,
         };
         let opener = Opener::new(keys.to_gateway);
         let context = Arc::new(context);
@@ -208,13 +208,13 @@ impl Session {
         let written =
             sealed.get(..bytes as usize).ok_or(SessionEnd::Protocol("write exceeds the slot size"))?;
         let (message, _) = self.opener.open(written)?;
-        let begin = slot_body_offset(message.len());
+        let body_start = slot_body_offset(message.len());
         let (id, request, key) = match native::request::decode(message)? {
             ToGateway::Request { id, request } => (id, request, None),
             ToGateway::RequestWithKey { id, request, key } => (id, request, Some(key)),
             _ => return Err(SessionEnd::Protocol("the slot does not contain a request")),
         };
-        let content = if has_inline_body(&request.operation) { begin..written.len() } else { 0..0 };
+        let content = if has_inline_body(&request.operation) { body_start..written.len() } else { 0..0 };
         if content.start > content.end {
             return Err(SessionEnd::Protocol("the slot's content is truncated"));
         }
@@ -228,7 +228,7 @@ impl Session {
         (request, key): (Request, Option<CustomerKey>),
         slot_request: Option<SlotRequest>,
     ) -> Result<(), SessionEnd> {
-        let (follower, follow_up) = match FollowUpKind::for_operation(&request.operation) {
+        let (follow_up_sender, follow_up) = match FollowUpKind::for_operation(&request.operation) {
             Some(kind) => {
                 let (sender, follow_up) = mpsc::channel(kind.queued_max());
                 (Some((kind, sender)), Some(follow_up))
@@ -244,7 +244,7 @@ impl Session {
                 Entry::Occupied(_) => {
                     return Err(SessionEnd::Protocol("the request id is already in use"));
                 }
-                Entry::Vacant(place) => place.insert(follower),
+                Entry::Vacant(entry) => entry.insert(follow_up_sender),
             };
         }
         let context = self.context.clone();
@@ -255,7 +255,7 @@ impl Session {
             if let Err(error) = context.begin_audit(&mut state, &request) {
                 return context.finish(state, Err(error), None).await;
             }
-            let Ok(permit) = context.member.requests.clone().try_acquire_owned() else {
+            let Ok(permit) = context.user_connection.requests.clone().try_acquire_owned() else {
                 return context.finish(state, Err(slow_down()), None).await;
             };
             if is_stopping {
@@ -334,9 +334,9 @@ impl SessionContext {
                 Box::pin(self.upload_part(&access, &key, (&upload, number), content, state)).await
             }
             Operation::CompleteUpload { upload, count, parts, precondition, checksum, full_object, size } => {
-                let whole =
+                let params =
                     super::uploads::CompletionParams { count, precondition, checksum, full_object, size };
-                Box::pin(self.complete_upload(&access, (&key, versions), &upload, whole, parts, state)).await
+                Box::pin(self.complete_upload(&access, (&key, versions), &upload, params, parts, state)).await
             }
             Operation::AbortUpload { upload } => Box::pin(self.abort_upload(&access, &key, &upload)).await,
         };

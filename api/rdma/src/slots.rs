@@ -18,11 +18,11 @@ pub(super) struct Slots {
 
 impl Slots {
     /// As many as there is plenty of memory for; perhaps none.
-    pub(super) fn grant(connection: Connection, lender: &ClientAllocator) -> (Self, Vec<Slot>) {
+    pub(super) fn grant(connection: Connection, allocator: &ClientAllocator) -> (Self, Vec<Slot>) {
         let this = Self { connection, grants: Mutex::default() };
         let mut granted = Vec::new();
         for index in 0..SLOTS_MAX {
-            let Some(mut buffer) = lender.try_slot(SLOT_BYTES) else { break };
+            let Some(mut buffer) = allocator.try_slot(SLOT_BYTES) else { break };
             // What others left here is nobody's to guess; later rounds hold what this client wrote itself.
             buffer.fill(0);
             this.grants.lock().push(None);

@@ -61,8 +61,10 @@ impl SessionContext {
         let headers = validate_headers(headers)?;
         let key = object_key(key)?;
         retention::admit(&*self.shared.backend, access, &headers).await?;
-        let encrypting = WriteEncryption::new(&*self.shared.backend, access, requested_encryption).await?;
-        let id = upload::create(&*self.shared.backend, access, &key, headers, &encrypting, checksum).await?;
+        let write_encryption =
+            WriteEncryption::new(&*self.shared.backend, access, requested_encryption).await?;
+        let id =
+            upload::create(&*self.shared.backend, access, &key, headers, &write_encryption, checksum).await?;
         Ok(Response::UploadCreated { upload: id.to_string() })
     }
 
@@ -86,7 +88,7 @@ impl SessionContext {
         let view = upload::parts(&*self.shared.backend, access, &key, upload, 0, 1).await?.upload;
         let chosen = content.checksum.as_ref().map(|declared| declared.kind).or(content.checksum_kind);
         let kind = upload::part_checksum_kind(&view, chosen)?;
-        let encrypting = WriteEncryption::for_part(
+        let write_encryption = WriteEncryption::for_part(
             &*self.shared.backend,
             access,
             &view.headers,
@@ -94,7 +96,7 @@ impl SessionContext {
         )
         .await?;
         let to = Destination::Part { key, upload, number };
-        let stored = self.store(access, (to, &encrypting), content, kind, state).await?;
+        let stored = self.store(access, (to, &write_encryption), content, kind, state).await?;
         let Summary { etag, checksums } = stored.summary;
         Ok(Response::Stored { etag, checksums })
     }
@@ -151,10 +153,10 @@ impl SessionContext {
         if parts.len() == count {
             return Ok(parts);
         }
-        let Some(following) = &mut state.follow_ups else { return Err(SourceError::Truncated.into()) };
-        let _list = self.part_lists.try_acquire().map_err(|_| slow_down())?;
+        let Some(follow_ups) = &mut state.follow_ups else { return Err(SourceError::Truncated.into()) };
+        let _permit = self.part_lists.try_acquire().map_err(|_| slow_down())?;
         while parts.len() < count {
-            match timeout(self.shared.idle_timeout.scaled(), following.recv()).await {
+            match timeout(self.shared.idle_timeout.scaled(), follow_ups.recv()).await {
                 Ok(Some(FollowUp::Parts(more)))
                     if !more.is_empty() && more.len() <= PARTS_PER_MESSAGE_MAX =>
                 {

@@ -5,7 +5,7 @@
 
 use crate::body::chunk_signer::ChunkSigner;
 use crate::body::chunked::{Decoder, FramingError, Step};
-use crate::body::expected::{self, ExpectedDigests, verify_trailer};
+use crate::body::expected::{self, ExpectedDigests, trailer_checksum};
 use crate::body::form_file::FileScanner;
 use crate::query::{Query, percent_decode, percent_encode};
 use crate::request::form::Form;
@@ -58,7 +58,7 @@ pub fn chunked(bytes: &[u8]) -> bool {
         again.extend_from_slice(trailing.join("\n").as_bytes());
         assert_eq!(decode(Decoder::new(None, false), &again, cuts), Ok((data, trailers.clone())));
         for kind in KINDS {
-            assert!(verify_trailer(kind, &trailers).map_or(true, |sum| sum.value.len() == kind.bytes()));
+            assert!(trailer_checksum(kind, &trailers).map_or(true, |sum| sum.value.len() == kind.bytes()));
         }
     }
     any

@@ -46,8 +46,8 @@ fn encrypt() -> Result<f64> {
     rate(|| {
         let mut sealer = key.sealer(STRIPE, 0);
         let mut slots = stripe.chunks_mut(PACKAGE_BYTES).peekable();
-        while let Some(place) = slots.next() {
-            sealer.seal_into(&plain, slots.peek().is_none(), place);
+        while let Some(slot) = slots.next() {
+            sealer.seal_into(&plain, slots.peek().is_none(), slot);
         }
         black_box(&stripe);
         Ok(())

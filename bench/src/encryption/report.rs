@@ -82,8 +82,8 @@ impl Report {
 
 impl Line {
     fn new(row: &Row, openssl: Option<&[f64]>, bytes: f64) -> Self {
-        let of_each = |side: usize, figure: &dyn Fn(&Measurement) -> f64| {
-            median(row.rounds.iter().map(|pair| figure(&pair[side])))
+        let median_of = |side: usize, metric: &dyn Fn(&Measurement) -> f64| {
+            median(row.rounds.iter().map(|pair| metric(&pair[side])))
         };
         let rate = |measured: &Measurement| measured.operations_per_second() * bytes / 1e6;
         let added = || row.rounds.iter().map(|[plain, encrypted]| cpu_ms(encrypted) - cpu_ms(plain));
@@ -91,10 +91,10 @@ impl Line {
         Self {
             operation: row.operation.name(),
             over: row.over.clone(),
-            plain_mb_per_s: of_each(0, &rate),
-            encrypted_mb_per_s: of_each(1, &rate),
-            plain_ms: of_each(0, &cpu_ms),
-            encrypted_ms: of_each(1, &cpu_ms),
+            plain_mb_per_s: median_of(0, &rate),
+            encrypted_mb_per_s: median_of(1, &rate),
+            plain_ms: median_of(0, &cpu_ms),
+            encrypted_ms: median_of(1, &cpu_ms),
             added_ms: median(added()),
             added_ms_quartiles: [0.25, 0.75].map(|share| quantile(added(), share)),
             openssl_ms: openssl_ms().map(median),
@@ -134,10 +134,10 @@ fn median(values: impl Iterator<Item = f64>) -> f64 {
 fn quantile(values: impl Iterator<Item = f64>, share: f64) -> f64 {
     let mut values: Vec<f64> = values.collect();
     values.sort_by(f64::total_cmp);
-    let place = values.len().saturating_sub(1) as f64 * share;
+    let rank = values.len().saturating_sub(1) as f64 * share;
     let [below, above] =
-        [place.floor(), place.ceil()].map(|at| values.get(at as usize).copied().unwrap_or(0.0));
-    below + (above - below) * place.fract()
+        [rank.floor(), rank.ceil()].map(|at| values.get(at as usize).copied().unwrap_or(0.0));
+    below + (above - below) * rank.fract()
 }
 
 #[cfg(test)]

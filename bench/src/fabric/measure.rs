@@ -117,23 +117,23 @@ impl Bench {
 
     async fn measure(&self, kind: OperationKind, size: ByteSize) -> Result<Measurement> {
         let RunConfig { provider, encryption, mode, duration, .. } = self.config;
-        let mut step =
+        let mut driver =
             Driver::new(kind, size, &self.config, &self.domain, &self.connection, &self.source, self.regions)
                 .await?;
         for _ in 0..WARM_UP_ROUNDS {
-            step.run_one().await?;
+            driver.run_one().await?;
         }
         let mut latency_ns = Histogram::new(3)?;
         let cpu_before = self.cpu_seconds()?;
         let start_time = Instant::now();
         while start_time.elapsed() < duration {
             let started = Instant::now();
-            step.run_one().await?;
+            driver.run_one().await?;
             latency_ns.record(started.elapsed().as_nanos() as u64 / kind.per_sample())?;
         }
         let cpu_seconds = self.cpu_seconds()? - cpu_before;
-        let rate = if kind.has_rate() { Some(rate(duration, &mut step).await?) } else { None };
-        step.drain().await?;
+        let rate = if kind.has_rate() { Some(rate(duration, &mut driver).await?) } else { None };
+        driver.drain().await?;
         Ok(Measurement { provider, encryption, mode, kind, size, latency_ns, cpu_seconds, rate })
     }
 
@@ -145,12 +145,12 @@ impl Bench {
 }
 
 /// Operations a second with many outstanding.
-async fn rate(duration: Duration, step: &mut Driver) -> Result<f64> {
+async fn rate(duration: Duration, driver: &mut Driver) -> Result<f64> {
     let started = Instant::now();
     let mut operations = 0;
     while started.elapsed() < duration {
         for _ in 0..CLOCK_CHECK_EVERY {
-            step.post().await?;
+            driver.post().await?;
         }
         operations += CLOCK_CHECK_EVERY;
     }

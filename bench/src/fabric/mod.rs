@@ -134,16 +134,16 @@ fn providers(arguments: &FabricBenchArguments) -> Result<Vec<Provider>> {
         }
         return Ok(arguments.fabric.clone());
     }
-    let mut found = vec![Provider::Shm, Provider::Tcp];
+    let mut available = vec![Provider::Shm, Provider::Tcp];
     match Provider::Verbs.available() {
         // A device has addresses of its own: without one being named there is nothing to listen at.
         Ok(()) if arguments.address.is_loopback() => {
             eprintln!("skipping verbs: pass an address of the RDMA device with --address");
         }
-        Ok(()) => found.insert(0, Provider::Verbs),
+        Ok(()) => available.insert(0, Provider::Verbs),
         Err(reason) => eprintln!("skipping verbs: {reason}"),
     }
-    Ok(found)
+    Ok(available)
 }
 
 /// What the table calls it.

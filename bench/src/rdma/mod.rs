@@ -112,12 +112,12 @@ async fn transports(arguments: &RdmaArguments, gateway: &TargetGateway) -> Resul
             Provider::Tcp => &[WireEncryption::Never, WireEncryption::Always][..],
             Provider::Shm | Provider::Verbs => &[WireEncryption::Auto],
         };
-        for (left, encryption) in (0..encryptions.len()).rev().zip(encryptions) {
+        for (remaining, encryption) in (0..encryptions.len()).rev().zip(encryptions) {
             match Transport::native(gateway, endpoint, (max_concurrency, size.as_usize()), *encryption).await
             {
                 Ok(transport) => transports.push(transport),
                 Err(error)
-                    if arguments.gateway.fabric.is_empty() || left > 0 || transports.len() > before =>
+                    if arguments.gateway.fabric.is_empty() || remaining > 0 || transports.len() > before =>
                 {
                     eprintln!("skipping {endpoint} with encryption {encryption}: {error:#}");
                 }

@@ -136,8 +136,8 @@ fn heartbeats(group: &ClusterGroup, disks: u32) -> Result<Vec<Measurement>> {
 
 /// A disk is lost: its slots move, everybody hears of it, and those that rebuild it say so when they are done.
 fn lost_disk(group: &mut ClusterGroup, before: &ClusterMap, disks: u32) -> Result<Vec<Measurement>> {
-    let moved = group.apply(&[ClusterCommand::PoisonTarget { target: TargetId(0) }])?;
-    let followed = group.refresh_view()?;
+    let move_time = group.apply(&[ClusterCommand::PoisonTarget { target: TargetId(0) }])?;
+    let refresh_time = group.refresh_view()?;
     let changes = group.query(ClusterQuery::MapSince { known: before.epoch })?;
     ensure!(matches!(changes.response, ClusterResponse::MapChanges(_)), "expected incremental map changes");
     let (map, _) = map_since(group, before.epoch)?;
@@ -149,12 +149,12 @@ fn lost_disk(group: &mut ClusterGroup, before: &ClusterMap, disks: u32) -> Resul
     }
     ensure!(!homes.is_empty(), "no slots moved off the lost disk");
     let epoch = map.epoch;
-    let whole =
+    let repaired =
         homes.into_iter().map(|(target, slots)| ClusterCommand::SlotsRepaired { target, epoch, slots });
-    let mut elapsed = whole.map(|command| Ok(group.apply(&[command])?)).collect::<Result<Vec<_>>>()?;
+    let mut elapsed = repaired.map(|command| Ok(group.apply(&[command])?)).collect::<Result<Vec<_>>>()?;
     Ok(vec![
-        milliseconds("a disk is lost: its slots move", moved),
-        milliseconds("a disk is lost: each replica follows", followed),
+        milliseconds("a disk is lost: its slots move", move_time),
+        milliseconds("a disk is lost: each replica follows", refresh_time),
         Measurement::new(
             "a disk is lost: all nodes hear of it, MB",
             Growth::Counted,

@@ -113,11 +113,11 @@ impl ScalingTable {
         metrics: [Vec<Measurement>; SIZES],
     ) -> Self {
         let [first, others @ ..] = metrics;
-        let row = |(at, figure): (usize, Measurement)| {
+        let row = |(at, measurement): (usize, Measurement)| {
             let [second, third] =
                 others.each_ref().map(|metrics| metrics.get(at).map_or(f64::NAN, |other| other.value));
-            let values = [figure.value, second, third];
-            Row { what: figure.what, growth: figure.growth, values, floor: figure.least }
+            let values = [measurement.value, second, third];
+            Row { what: measurement.what, growth: measurement.growth, values, floor: measurement.least }
         };
         Self { dimension, sizes, rows: first.into_iter().enumerate().map(row).collect() }
     }
@@ -172,11 +172,11 @@ fn format_value(value: f64) -> String {
 /// A number in groups of three digits.
 pub(super) fn with_separators(number: u64) -> String {
     let digits = number.to_string();
-    let is_begin = |at: usize| at > 0 && (digits.len() - at).is_multiple_of(3);
+    let starts_group = |at: usize| at > 0 && (digits.len() - at).is_multiple_of(3);
     let grouped = digits
         .chars()
         .enumerate()
-        .flat_map(|(at, digit)| is_begin(at).then_some(',').into_iter().chain([digit]));
+        .flat_map(|(at, digit)| starts_group(at).then_some(',').into_iter().chain([digit]));
     grouped.collect()
 }
 

@@ -53,7 +53,7 @@ pub fn run_reader(arguments: &ReaderArguments) -> Result<()> {
 #[derive(Default)]
 struct QueryTotals {
     queries: u32,
-    took: Duration,
+    elapsed: Duration,
     rows: u64,
     bytes: u64,
 }
@@ -61,7 +61,7 @@ struct QueryTotals {
 impl QueryTotals {
     fn add<A>(&mut self, reply: &Measured<A>) {
         self.queries += 1;
-        self.took += reply.elapsed;
+        self.elapsed += reply.elapsed;
         self.rows += reply.rows;
         self.bytes += reply.bytes;
     }
@@ -69,7 +69,7 @@ impl QueryTotals {
     /// Time, rows and bytes of one of so many parts.
     fn metrics(&self, what: &str, parts: f64, [time, counts]: [Growth; 2]) -> [Measurement; 3] {
         [
-            Measurement::new(format!("{what}: µs"), time, self.took.as_secs_f64() * 1e6 / parts),
+            Measurement::new(format!("{what}: µs"), time, self.elapsed.as_secs_f64() * 1e6 / parts),
             Measurement::new(format!("{what}: rows read"), counts, self.rows as f64 / parts),
             Measurement::new(format!("{what}: bytes sent"), counts, self.bytes as f64 / parts),
         ]
@@ -83,16 +83,16 @@ impl QueryTotals {
 
 /// Everything that is read with so many objects.
 pub(super) fn measure(dir: &Path, objects: u64) -> Result<Vec<Measurement>> {
-    let (mut openings, mut opened) = (Vec::new(), None);
+    let (mut open_times, mut opened) = (Vec::new(), None);
     for _ in 0..OPEN_REPEATS {
         drop(opened.take());
         let started = Instant::now();
         opened = Some(IndexGroup::open(dir)?);
-        openings.push(started.elapsed());
+        open_times.push(started.elapsed());
     }
     let Some(group) = opened else { bail!("the tables were not opened") };
-    let opening = super::median(&mut openings);
-    let mut metrics = vec![Measurement::new("opening the tables: ms", Growth::Proportional, opening * 1e3)];
+    let open_time = super::median(&mut open_times);
+    let mut metrics = vec![Measurement::new("opening the tables: ms", Growth::Proportional, open_time * 1e3)];
 
     metrics.extend(lookups(&group, objects)?.constant("GET"));
     let last = (u128::from(LAST_KEYS) << 32) / u128::from(objects);

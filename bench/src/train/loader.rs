@@ -52,12 +52,12 @@ impl TrainingPlan {
 
 /// Hands out so many at a time, in turns.
 fn distribute(objects: &[Object], chunk_size: usize, workers: usize) -> Vec<Vec<Object>> {
-    let mut hands = vec![Vec::new(); workers.max(1)];
+    let mut assignments = vec![Vec::new(); workers.max(1)];
     for (index, chunk) in objects.chunks(chunk_size.max(1)).enumerate() {
-        let hand = index % hands.len();
-        hands[hand].extend_from_slice(chunk);
+        let worker = index % assignments.len();
+        assignments[worker].extend_from_slice(chunk);
     }
-    hands
+    assignments
 }
 
 /// What came of a course.
@@ -169,9 +169,9 @@ impl Gpu {
     /// Takes a batch, or a part of one, that is there now; returns when it begins with it, and so takes the next.
     fn take(&mut self, now: Instant, fraction: f64) -> Instant {
         self.idle += now.saturating_duration_since(self.free_at);
-        let begins = now.max(self.free_at);
-        self.free_at = begins + self.step.mul_f64(fraction);
-        begins
+        let starts_at = now.max(self.free_at);
+        self.free_at = starts_at + self.step.mul_f64(fraction);
+        starts_at
     }
 }
 
@@ -196,13 +196,13 @@ mod tests {
     fn workers_get_whole_batches_and_every_image_once_an_epoch() {
         let set = DataSet::new(1, 25, ByteSize(1000), ByteSize(5000));
         let plan = TrainingPlan { epochs: 2, batch: 4, step: Duration::ZERO };
-        let hands = plan.shuffled(&set, 3);
-        assert_eq!(hands.iter().map(Vec::len).collect::<Vec<_>>(), [18, 16, 16]);
-        let mut all = hands.concat();
+        let assignments = plan.shuffled(&set, 3);
+        assert_eq!(assignments.iter().map(Vec::len).collect::<Vec<_>>(), [18, 16, 16]);
+        let mut all = assignments.concat();
         all.sort_by_key(|object| set.key(*object));
         let two_epochs: Vec<Object> = set.images().flat_map(|image| [image, image]).collect();
         assert_eq!(all, two_epochs);
-        assert_ne!(hands[0][..4], two_epochs[..4]);
+        assert_ne!(assignments[0][..4], two_epochs[..4]);
         let shards = set.shards().count();
         assert_eq!(plan.in_order(&set, 3).concat().len(), 2 * shards);
     }

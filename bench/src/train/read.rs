@@ -18,7 +18,7 @@ pub(super) struct ObjectCursor<'a> {
     /// How much of it has come, bytes.
     position: u64,
     /// Of a shard.
-    comparison: ShardVerifier,
+    verifier: ShardVerifier,
 }
 
 impl<'a> ObjectCursor<'a> {
@@ -27,7 +27,7 @@ impl<'a> ObjectCursor<'a> {
             Object::Image(_) => Vec::new(),
             Object::Shard(number) => set.members(number),
         };
-        Self { set, object, key: set.key(object), position: 0, comparison: ShardVerifier::new(members) }
+        Self { set, object, key: set.key(object), position: 0, verifier: ShardVerifier::new(members) }
     }
 
     /// Makes one more GET; returns how many images are complete with it, and none at the end.
@@ -51,7 +51,7 @@ impl<'a> ObjectCursor<'a> {
             Object::Shard(_) => {
                 let bytes = left.min(RANGE_BYTES);
                 let read = worker.read(key, Some(self.position), bytes).await?;
-                (bytes, self.comparison.verify(read).with_context(|| key.clone())?)
+                (bytes, self.verifier.verify(read).with_context(|| key.clone())?)
             }
         };
         tally.record(started.elapsed(), bytes)?;

@@ -82,14 +82,14 @@ impl DataSet {
 
 /// Cuts the images into shards that are as alike as whole images allow, and about as long as wanted.
 fn split(image_bytes: &[u64], shard: u64) -> Vec<Range<usize>> {
-    let whole: u64 = image_bytes.iter().copied().map(member_bytes).sum();
-    let count = (whole.saturating_add(shard / 2) / shard.max(1)).max(1);
+    let total: u64 = image_bytes.iter().copied().map(member_bytes).sum();
+    let count = (total.saturating_add(shard / 2) / shard.max(1)).max(1);
     let mut shards = Vec::new();
     let (mut first, mut bytes) = (0, 0);
     for (number, image) in image_bytes.iter().enumerate() {
         bytes += member_bytes(*image);
         // The end of this shard's part of the whole.
-        let end = u128::from(whole) * (shards.len() as u128 + 1) / u128::from(count);
+        let end = u128::from(total) * (shards.len() as u128 + 1) / u128::from(count);
         if u128::from(bytes) >= end {
             shards.push(first..number + 1);
             first = number + 1;

@@ -62,24 +62,26 @@ impl ShardVerifier {
                 ensure!(is_zero(chunk), "unexpected data after the last image of a tar shard");
                 return Ok(complete);
             };
-            let whole = member_bytes(content.len());
+            let member_size = member_bytes(content.len());
             let end = match self.position {
                 ..BLOCK => BLOCK,
                 position if position < BLOCK + content.len() => BLOCK + content.len(),
-                _ => whole,
+                _ => member_size,
             };
-            let (now, remainder) = chunk.split_at(usize::try_from(end - self.position)?.min(chunk.len()));
+            let (current, remainder) = chunk.split_at(usize::try_from(end - self.position)?.min(chunk.len()));
             let matches = match self.position {
                 ..BLOCK => {
                     let header = header(name, usize::try_from(content.len())?, 0)?;
-                    header.get(usize::try_from(self.position)?..).is_some_and(|rest| rest.starts_with(now))
+                    header
+                        .get(usize::try_from(self.position)?..)
+                        .is_some_and(|rest| rest.starts_with(current))
                 }
-                position if position < BLOCK + content.len() => content.matches(position - BLOCK, now),
-                _ => is_zero(now),
+                position if position < BLOCK + content.len() => content.matches(position - BLOCK, current),
+                _ => is_zero(current),
             };
             ensure!(matches, "{name} does not match the stored data");
-            self.position += now.len() as u64;
-            if self.position == whole {
+            self.position += current.len() as u64;
+            if self.position == member_size {
                 (self.position, complete) = (0, complete + 1);
                 self.members.pop_front();
             }
@@ -121,8 +123,8 @@ mod tests {
     fn a_shard_is_compared_in_chunks_of_any_length() {
         let shard = shard(&members()).unwrap();
         for length in [1, 511, 512, 4096, shard.len()] {
-            let mut comparison = ShardVerifier::new(members());
-            let complete = shard.chunks(length).map(|chunk| comparison.verify(chunk).unwrap());
+            let mut verifier = ShardVerifier::new(members());
+            let complete = shard.chunks(length).map(|chunk| verifier.verify(chunk).unwrap());
             assert_eq!(complete.sum::<u64>(), 4, "{length}");
         }
     }

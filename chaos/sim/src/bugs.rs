@@ -106,8 +106,8 @@ pub fn hunt(arguments: &BugsArguments) -> Result<bool> {
     disable_aslr();
     let processors = Processors::for_process();
     let is_selected = |hunt: &&BugScenario| arguments.only.is_none_or(|only| only == hunt.0);
-    let hunts = Mutex::new(SCENARIOS.iter().filter(is_selected));
-    let next = || hunts.lock().unwrap_or_else(PoisonError::into_inner).next();
+    let scenarios = Mutex::new(SCENARIOS.iter().filter(is_selected));
+    let next = || scenarios.lock().unwrap_or_else(PoisonError::into_inner).next();
     let work = |slot| {
         processors.pin(slot);
         let mut all_found = true;
@@ -136,16 +136,16 @@ pub fn hunt(arguments: &BugsArguments) -> Result<bool> {
 fn find((bug, options, invariants): &BugScenario, seeds: u64) -> Result<Option<String>> {
     let arguments = Arguments::try_parse_from(std::iter::once("tenfour-sim").chain(options.split(' ')))?;
     for seed in 1..=seeds {
-        let play = |bug| {
+        let run = |bug| {
             run_seed(&Arguments { bug, ..arguments.clone() }, seed, invariants.contains(&CORRUPTION_LOG))
         };
-        let planted = play(Some(*bug))?;
+        let planted = run(Some(*bug))?;
         if planted.passed {
             continue;
         }
-        let plain = play(None)?;
-        if !plain.passed {
-            bail!("{options}: seed {seed} violates an invariant without any planted bug:\n{}", plain.text);
+        let baseline = run(None)?;
+        if !baseline.passed {
+            bail!("{options}: seed {seed} violates an invariant without any planted bug:\n{}", baseline.text);
         }
         let is_expected = |line: &&str| invariants.iter().any(|invariant| line.starts_with(invariant));
         if let Some(broken) = planted.text.lines().map(str::trim_start).find(is_expected) {

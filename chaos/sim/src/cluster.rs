@@ -88,9 +88,9 @@ impl Cluster {
         (1..=size.metas).for_each(|machine| cluster.boot(machine));
         let metadata = connect_within(&Self::section()?, START_TIMEOUT).await?;
         cluster.machines_of(Role::Node).for_each(|machine| cluster.boot(machine));
-        let end = Instant::now() + START_TIMEOUT;
+        let deadline = Instant::now() + START_TIMEOUT;
         while metadata.refresh_map().await?.nodes.len() < size.nodes {
-            if Instant::now() > end {
+            if Instant::now() > deadline {
                 bail!("timed out after {} s waiting for all nodes to register", START_TIMEOUT.as_secs());
             }
             sleep(POLL_INTERVAL).await;
@@ -108,13 +108,13 @@ impl Cluster {
 
     /// Groups move to it only on command.
     async fn add_spare_meta(&self, metadata: &Metadata) -> Result<()> {
-        let (machine, end) = (*self.machines().end(), Instant::now() + START_TIMEOUT);
+        let (machine, deadline) = (*self.machines().end(), Instant::now() + START_TIMEOUT);
         self.boot(machine);
         if let Err(rejection) = metadata.cluster(ClusterCommand::SpreadGroups { is_enabled: false }).await? {
             bail!("failed to turn off the spreading of groups: {rejection}");
         }
         while let Err(error) = metadata.add_host(self.number(machine) as u64, address(machine, PORT)).await {
-            if Instant::now() > end {
+            if Instant::now() > deadline {
                 bail!("failed to add the spare metadata replica: {error}");
             }
             sleep(POLL_INTERVAL).await;
@@ -219,12 +219,12 @@ impl Cluster {
         let (role, config) = (self.role(machine), self.config_file(machine));
         kernel::start(machine, move || {
             let arguments = ProcessArguments { config: Some(config), host: None, end_with_stdin: false };
-            let exits = match role {
+            let result = match role {
                 Role::Meta => process::run(1, process::meta::run(arguments)),
                 Role::Node => process::run(1, process::node::run(arguments)),
                 Role::Gateway => process::run(1, process::gateway::run(arguments)),
             };
-            match exits {
+            match result {
                 Ok(()) => 0,
                 Err(error) => {
                     tracing::error!("{error:#}");

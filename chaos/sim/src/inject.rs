@@ -47,14 +47,14 @@ async fn apply_fault(cluster: Rc<Cluster>, metadata: Metadata, fault: Fault) -> 
         }
         Kind::PowerCut | Kind::Blackout => {
             let hit = |of: &Machine| *of == machine || fault.kind == Kind::Blackout;
-            let dark: Vec<Machine> = cluster.machines().filter(hit).collect();
-            for machine in &dark {
+            let powered_off: Vec<Machine> = cluster.machines().filter(hit).collect();
+            for machine in &powered_off {
                 cluster.stop(*machine);
                 set_reachable(&cluster, *machine, 0, false);
                 faults::cut_power(*machine, &cluster.dir(*machine));
             }
             sleep(fault.duration).await;
-            for machine in dark {
+            for machine in powered_off {
                 set_reachable(&cluster, machine, 0, true);
                 cluster.boot(machine);
             }

@@ -220,7 +220,7 @@ fn random_faults(seed: u64, load: Duration, kinds: &[Kind], cluster: &Cluster) -
 /// Time in which a machine that was hurt comes back: until then it counts.
 const RECOVERY_TIME: Duration = Duration::from_millis(700);
 
-fn is_within_budget(faults: &[Fault], new: &Fault, role: Role, all: usize, cluster: &Cluster) -> bool {
+fn is_within_budget(faults: &[Fault], new: &Fault, role: Role, role_size: usize, cluster: &Cluster) -> bool {
     // A move hurts nobody, and is meant to coincide with faults that do.
     if new.kind == Kind::Move {
         return true;
@@ -248,7 +248,7 @@ fn is_within_budget(faults: &[Fault], new: &Fault, role: Role, all: usize, clust
         Role::Node => FAULTY_NODES_MAX,
         // A single replica or gateway may end: then nothing is served until it is back.
         Role::Meta => (cluster.voters() - 1) / 2,
-        Role::Gateway => all - 1,
+        Role::Gateway => role_size - 1,
     };
     !affected.contains(&new.machine) && affected.len() < limit.max(1) && losing.len() <= DATA_LOSS_NODES_MAX
 }

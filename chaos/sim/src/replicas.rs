@@ -43,8 +43,8 @@ pub async fn roll_back(cluster: &Cluster, machine: Machine, after: Duration) -> 
 
 /// Keeps holes, because the stores preallocate large files.
 fn copy_durably(from: &Path, to: &Path) -> io::Result<()> {
-    let found = fs::metadata(from)?;
-    if found.is_dir() {
+    let metadata = fs::metadata(from)?;
+    if metadata.is_dir() {
         fs::create_dir(to)?;
         for entry in fs::read_dir(from)? {
             let name = entry?.file_name();
@@ -53,7 +53,7 @@ fn copy_durably(from: &Path, to: &Path) -> io::Result<()> {
         return File::open(to)?.sync_all();
     }
     let (source, copy) = (File::open(from)?, File::create(to)?);
-    copy.set_len(found.len())?;
+    copy.set_len(metadata.len())?;
     let zeros = vec![0; 64 << 10];
     let (mut buffer, mut offset) = (zeros.clone(), 0);
     while let count @ 1.. = source.read_at(&mut buffer, offset)? {

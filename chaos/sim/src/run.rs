@@ -81,19 +81,20 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
     let (cluster, metadata) = Cluster::start(options.size, options.time_scale).await?;
     let cluster = Rc::new(cluster);
     let ended = Rc::new(RefCell::new(Vec::new()));
-    let (supervised, written) = (Rc::clone(&cluster), Rc::clone(&ended));
-    tokio::task::spawn_local(async move { supervised.supervise(&written).await });
+    let (supervised, exit_log) = (Rc::clone(&cluster), Rc::clone(&ended));
+    tokio::task::spawn_local(async move { supervised.supervise(&exit_log).await });
     let endpoints = endpoints(&cluster, options.versions).await?;
     kernel::trace_note("the cluster is up; starting the load");
-    let (journal, beginning) = (Journal::default(), Instant::now());
+    let (journal, load_start) = (Journal::default(), Instant::now());
     let mut workers = JoinSet::new();
-    let of_each = endpoints.iter().flat_map(|endpoint| std::iter::repeat_n(endpoint, options.clients));
-    for (client, endpoint) in (0..).zip(of_each) {
+    let client_endpoints =
+        endpoints.iter().flat_map(|endpoint| std::iter::repeat_n(endpoint, options.clients));
+    for (client, endpoint) in (0..).zip(client_endpoints) {
         let worker =
             Worker::new(client, endpoint.clone(), journal.clone(), seed).with_bytes_max(options.bytes_max);
-        workers.spawn_local(worker.run(beginning + options.load));
+        workers.spawn_local(worker.run(load_start + options.load));
     }
-    let end = beginning + options.load;
+    let end = load_start + options.load;
     // In less time nothing expires.
     let expires = options.versions && options.load >= 2 * expiry::DAY;
     let mut days = JoinSet::new();
@@ -111,14 +112,14 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
     let watched = Elections::watch(metadata.clone(), options.size.metas, journal.clone(), end);
     let elections = tokio::task::spawn_local(watched);
     let faults = plan(seed, options.load, &options.faults, &cluster);
-    let incomplete = inject(&cluster, &metadata, &faults, beginning).await;
+    let incomplete = inject(&cluster, &metadata, &faults, load_start).await;
     workers.join_all().await;
     // A change of rights that is still under way is in no history, though gateways may follow it.
     guests.join_all().await;
     kernel::trace_note("all faults have ended; reading everything back");
     // An object's age counts from what its gateway's clock said.
     let are_clocks_correct = faults.iter().all(|fault| fault.kind != Kind::Clock);
-    let judge = || {
+    let check_history = || {
         let mut history = journal.records();
         history.extend(expiry::possible_expirations(&history, are_clocks_correct));
         checks::check(&history)
@@ -126,7 +127,7 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
     // Before the reads, during which what is replaced here is collected.
     let mut violations = write_all(&endpoints, &journal, seed).await;
     violations.extend(read_all(&endpoints, &journal, seed).await.1);
-    violations.extend(judge());
+    violations.extend(check_history());
     violations.extend(elections.await?.violations);
     violations.extend(incomplete.iter().map(|error| Violation::new("I7", format!("{error:#}"))));
     // What is lost does not come back, and would only be waited for.
@@ -136,9 +137,9 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
         let may_have_lost_data = faults.iter().any(|fault| fault.kind.loses_data());
         // An object whose shards were collected by mistake is in no stripe that is looked at: only who reads it misses them.
         let read = async || read_all(endpoints.get(..1).unwrap_or_default(), &journal, seed).await.1;
-        let rest = verify_quiescent(&cluster, options.size.metas, may_have_lost_data, read).await;
-        violations.extend(rest.unwrap_or_else(|error| vec![convergence_violation(&error)]));
-        violations.extend(judge());
+        let final_checks = verify_quiescent(&cluster, options.size.metas, may_have_lost_data, read).await;
+        violations.extend(final_checks.unwrap_or_else(|error| vec![convergence_violation(&error)]));
+        violations.extend(check_history());
     }
     let history = journal.records();
     let mut panics = std::mem::take(&mut *PANICS.lock().unwrap_or_else(PoisonError::into_inner));
@@ -170,18 +171,18 @@ async fn verify_quiescent(
     let gateway = internal_gateway(&Cluster::section()?, "tcp".parse()?).await?;
     let mut may_reappear = may_have_lost_data;
     loop {
-        let rest = converge(&gateway, metas, REPAIR_TIMEOUT, true).await;
-        let mut violations = rest.violations();
+        let convergence = converge(&gateway, metas, REPAIR_TIMEOUT, true).await;
+        let mut violations = convergence.violations();
         violations.extend(read().await);
         kernel::trace_note("the cluster is quiescent; checking its disks");
         cluster.shutdown();
-        let Ok(table) = rest.table else { return Ok(violations) };
-        let (found, on_disks) = disks::check(Path::new("/"), &table, true);
+        let Ok(table) = convergence.table else { return Ok(violations) };
+        let (report, on_disks) = disks::check(Path::new("/"), &table, true);
         violations.extend(on_disks);
         if !may_reappear || !is_only_garbage(&violations) {
             return Ok(violations);
         }
-        kernel::trace_note(&format!("{found}: rebuilding the nodes' indexes"));
+        kernel::trace_note(&format!("{report}: rebuilding the nodes' indexes"));
         may_reappear = false;
         cluster.delete_indexes()?;
         cluster.machines().for_each(|machine| cluster.boot(machine));

@@ -18,7 +18,7 @@ use tenfour_types::bugs::ENV_VAR;
 /// Marks the line with the digest.
 const DIGEST_PREFIX: &str = "digest ";
 /// A world that computed for so long, and for so many times its load, will not end.
-const PROCESSOR_TIME_MAX: (Duration, u32) = (Duration::from_secs(60), 60);
+const CPU_TIME_MAX: (Duration, u32) = (Duration::from_secs(60), 60);
 /// Records of a key that are shown.
 const SHOWN_MAX: usize = 40;
 
@@ -110,7 +110,7 @@ pub fn run_in_process(arguments: &Arguments) -> Result<bool> {
         faults: arguments.fault_spec(),
         time_scale: arguments.timeout_scale,
     };
-    kernel::host::set_limits(PROCESSOR_TIME_MAX.0 + options.load * PROCESSOR_TIME_MAX.1);
+    kernel::host::set_limits(CPU_TIME_MAX.0 + options.load * CPU_TIME_MAX.1);
     tenfour_daemon::log::init("info")?;
     // AWS-LC seeds itself from CPU jitter on first use, under a process-wide lock that a killed machine
     // would never release. Its output differs between runs, but only in key shares of a fixed length.

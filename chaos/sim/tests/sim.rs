@@ -14,13 +14,13 @@ fn run(arguments: &[&str]) -> (bool, String) {
 #[test]
 fn same_seed_gives_identical_trace() {
     let dir = tempfile::tempdir().expect("a folder");
-    let steps = ["one", "other"].map(|name| dir.path().join(name));
-    for path in &steps {
+    let traces = ["one", "other"].map(|name| dir.path().join(name));
+    for path in &traces {
         let (passed, text) =
             run(&["--seed", "7", "--load-s", "0.5", "--trace", path.to_str().expect("a name")]);
         assert!(passed, "{text}");
     }
-    let [one, other] = steps.map(|path| std::fs::read(path).expect("the steps"));
+    let [one, other] = traces.map(|path| std::fs::read(path).expect("the steps"));
     assert!(one.len() > 100_000, "{} bytes are no run", one.len());
     assert!(one == other, "the steps differ");
 }

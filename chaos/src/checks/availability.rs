@@ -56,24 +56,24 @@ pub fn check(history: &[Record], faults: &[InjectedFault]) -> Option<Violation> 
 
 fn is_excused(record: &Record, faults: &[InjectedFault]) -> bool {
     is_gateway_faulted(record, faults)
-        || overlaps(record, faults.iter().filter(|done| done.kind.causes_outage()))
+        || overlaps(record, faults.iter().filter(|fault| fault.kind.causes_outage()))
 }
 
 /// Whether the request's gateway was the victim of a fault, and may not have recovered yet.
 pub fn is_gateway_faulted(record: &Record, faults: &[InjectedFault]) -> bool {
     let gateway = record.endpoint.split(' ').next().unwrap_or_default();
-    overlaps(record, faults.iter().filter(|done| done.victim == gateway))
+    overlaps(record, faults.iter().filter(|fault| fault.victim == gateway))
 }
 
 /// Whether the request overlaps one of these faults or the recovery from it.
 fn overlaps<'a>(record: &Record, faults: impl Iterator<Item = &'a InjectedFault>) -> bool {
-    faults.filter(|done| done.happened).any(|done| {
-        let recovered_at = match done.kind {
+    faults.filter(|fault| fault.happened).any(|fault| {
+        let grace_us = match fault.kind {
             Kind::StopGateway => DOUBLE_RESTART_GRACE_US,
             kind if kind.causes_outage() => FULL_RESTART_GRACE_US,
             _ => RESTART_GRACE_US,
         };
-        done.at <= record.ended && record.began <= done.until + recovered_at
+        fault.at <= record.ended && record.began <= fault.until + grace_us
     })
 }
 
@@ -84,17 +84,17 @@ pub async fn read_all(endpoints: &[Endpoint], journal: &Journal, seed: u64) -> (
     for (number, endpoint) in (0..).zip(endpoints) {
         let mut reader = Worker::new(FIRST_READER + number, endpoint.clone(), journal.clone(), seed);
         let gets = keys().into_iter().map(|key| (key, Action::Get));
-        let mut left: VecDeque<(String, Action)> = gets.chain([(String::new(), Action::List)]).collect();
+        let mut pending: VecDeque<(String, Action)> = gets.chain([(String::new(), Action::List)]).collect();
         if endpoint.versioned.is_some() {
-            left.extend(versioned::keys().into_iter().map(|key| (key, Action::Get)));
-            left.extend([Action::ListLatest, Action::ListVersions].map(|action| (String::new(), action)));
+            pending.extend(versioned::keys().into_iter().map(|key| (key, Action::Get)));
+            pending.extend([Action::ListLatest, Action::ListVersions].map(|action| (String::new(), action)));
         }
-        while let Some((key, action)) = left.pop_front() {
+        while let Some((key, action)) = pending.pop_front() {
             let until = end.max(Instant::now() + REQUEST_RETRY_TIMEOUT);
             match retry_until(&mut reader, &key, |_| action.clone(), until).await {
                 Ok(outcome) => {
                     verified += 1;
-                    left.extend(versions_of(outcome));
+                    pending.extend(versions_of(outcome));
                 }
                 Err(found) => unread.push(found),
             }
@@ -129,12 +129,12 @@ async fn retry_until(
     worker: &mut Worker,
     key: &str,
     mut make_action: impl FnMut(&mut Worker) -> Action,
-    end: Instant,
+    deadline: Instant,
 ) -> Result<Outcome, Violation> {
     loop {
         let action = make_action(worker);
         match worker.perform(key, action.clone()).await {
-            Outcome::Failed(_) | Outcome::Unknown(_) if Instant::now() < end => sleep(RETRY_DELAY).await,
+            Outcome::Failed(_) | Outcome::Unknown(_) if Instant::now() < deadline => sleep(RETRY_DELAY).await,
             Outcome::Failed(reason) | Outcome::Unknown(reason) => {
                 let text = format!("{} {key} through {}: {reason}", action.kind(), worker.endpoint.name);
                 return Err(Violation::new("I7", text));

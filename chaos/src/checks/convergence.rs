@@ -134,10 +134,10 @@ fn lagging_node(first: &mut BTreeMap<NodeId, u64>, now: &BTreeMap<NodeId, u64>) 
 async fn pending_release(metadata: &Metadata) -> Result<Option<String>> {
     for group in metadata.index_groups() {
         let response = metadata.query(group, IndexQuery::PendingRelease).await?;
-        if let IndexResponse::PendingRelease(Some(PendingRelease { since, is_releasable: may_go })) =
+        if let IndexResponse::PendingRelease(Some(PendingRelease { since, is_releasable: releasable })) =
             response.response
         {
-            let blocker = if may_go { "watermarks" } else { "readers" };
+            let blocker = if releasable { "watermarks" } else { "readers" };
             let now = response.applied;
             return Ok(Some(format!(
                 "{group} is holding data replaced at entry {since} for {blocker}, and is at entry {now}"
@@ -160,17 +160,17 @@ async fn gc_rounds(metadata: &Metadata) -> Result<BTreeMap<NodeId, u64>> {
 /// As [`converge`], of a cluster of processes.
 pub async fn wait(cluster: &Cluster, timeout: Duration, collected: bool) -> Result<Convergence> {
     let gateway = internal_gateway(&cluster_section_of(&cluster.dir)?, Fabric::Auto).await?;
-    let rest = converge(&gateway, METAS as usize, timeout, collected).await;
+    let convergence = converge(&gateway, METAS as usize, timeout, collected).await;
     gateway.shutdown().await;
-    Ok(rest)
+    Ok(convergence)
 }
 
 /// Waits until every stripe has 14 whole shards at home; returns how long that took.
 pub async fn wait_until_intact(cluster: &Cluster, timeout: Duration) -> Result<Duration> {
     let gateway = internal_gateway(&cluster_section_of(&cluster.dir)?, Fabric::Auto).await?;
-    let whole = wait_while(timeout, async || repair_pending(&gateway).await).await;
+    let elapsed = wait_while(timeout, async || repair_pending(&gateway).await).await;
     gateway.shutdown().await;
-    whole
+    elapsed
 }
 
 /// Waits until the metadata lists every stripe and the nodes that respond verify ten shards of each. No cache is involved.
@@ -191,12 +191,12 @@ pub async fn wait_until_readable(cluster: &Cluster, timeout: Duration) -> Result
 /// Waits until every stripe has 14 whole shards at home, for `patience` at most, and then, if that is wanted, until the
 /// garbage is `collected`; then compares so many metadata replicas. It asks through a gateway that serves nobody.
 pub async fn converge(gateway: &Gateway, replicas: usize, timeout: Duration, collected: bool) -> Convergence {
-    let whole = wait_while(timeout, async || repair_pending(gateway).await).await;
+    let repaired = wait_while(timeout, async || repair_pending(gateway).await).await;
     let collected = if collected { wait_for_collectors(gateway.metadata()).await.map(drop) } else { Ok(()) };
     let replica_mismatches = replicas::compare(gateway.metadata(), replicas).await;
     Convergence {
         table: StripeTable::read(gateway.metadata()).await,
-        repaired: whole,
+        repaired,
         collected,
         replica_mismatches,
     }

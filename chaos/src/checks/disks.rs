@@ -82,16 +82,16 @@ pub fn compare(dir: &Path, table: &StripeTable) -> Result<DiskReport> {
 
 /// The folders of all nodes' targets.
 fn dirs(cluster: &Path) -> Result<Vec<PathBuf>> {
-    let mut report = Vec::new();
+    let mut target_dirs = Vec::new();
     for node in std::fs::read_dir(cluster)? {
         let node = node?.path();
         if node.file_name().is_some_and(|name| name.to_string_lossy().starts_with("node-")) {
-            report.extend(
+            target_dirs.extend(
                 std::fs::read_dir(&node)?.flatten().map(|entry| entry.path()).filter(|path| path.is_dir()),
             );
         }
     }
-    Ok(report)
+    Ok(target_dirs)
 }
 
 fn evaluate(
@@ -150,18 +150,18 @@ impl fmt::Display for DiskReport {
 impl DiskReport {
     /// What breaks a promise.
     pub fn violations(&self, no_orphans: bool) -> Vec<Violation> {
-        let mut report = Vec::new();
+        let mut violations = Vec::new();
         if self.intact < self.stripes {
             let (intact, stripes) = (self.intact, self.stripes);
             let text =
                 format!("only {intact} of {stripes} stripes are intact on disk; {}", self.missing.join("; "));
-            report.push(Violation::new("I5", text));
+            violations.push(Violation::new("I5", text));
         }
         if no_orphans && self.orphans > 0 {
             let text = format!("{} orphaned shards remain on disk", self.orphans);
-            report.push(Violation::new("I6", text));
+            violations.push(Violation::new("I6", text));
         }
-        report
+        violations
     }
 }
 
@@ -173,18 +173,18 @@ enum SegmentEvent {
 
 /// The copies on a target that are not buried, as a node finds them that has lost its index.
 fn read_target(dir: &Path, superblock: &Superblock) -> Result<HashMap<ShardKey, ShardCopy>> {
-    let mut steps = BTreeMap::new();
+    let mut events = BTreeMap::new();
     for entry in std::fs::read_dir(dir)? {
         let path = entry?.path();
         if path.file_name().is_some_and(|name| name.to_string_lossy().starts_with("segment-")) {
             let segment =
                 std::fs::read(&path).with_context(|| format!("failed to read {}", path.display()))?;
-            read_segment(&segment, superblock, &mut steps);
+            read_segment(&segment, superblock, &mut events);
         }
     }
     let mut copies = HashMap::new();
-    for step in steps.into_values() {
-        match step {
+    for event in events.into_values() {
+        match event {
             SegmentEvent::Stored(key, copy) => drop(copies.insert(key, copy)),
             SegmentEvent::Tombstoned(entries) => {
                 for Tombstone { key, generation, sequence } in entries {
@@ -202,9 +202,9 @@ fn read_target(dir: &Path, superblock: &Superblock) -> Result<HashMap<ShardKey, 
 
 /// Its steps, by their sequences. A record without a whole head is none, for nodes too: nobody can find it, and its space becomes free with
 /// its segment's.
-fn read_segment(segment: &[u8], superblock: &Superblock, steps: &mut BTreeMap<u64, SegmentEvent>) {
-    let heads = [0, BLOCK_BYTES].into_iter().filter_map(|at| SegmentHeader::from_bytes(segment.get(at..)?));
-    let ours = heads.filter(|header| header.target_generation == superblock.generation);
+fn read_segment(segment: &[u8], superblock: &Superblock, events: &mut BTreeMap<u64, SegmentEvent>) {
+    let headers = [0, BLOCK_BYTES].into_iter().filter_map(|at| SegmentHeader::from_bytes(segment.get(at..)?));
+    let ours = headers.filter(|header| header.target_generation == superblock.generation);
     let Some(header) = ours.max_by_key(|header| header.order) else { return };
     let (mut next, mut last) = (FIRST_RECORD as usize, header.min_sequence.checked_sub(1));
     while let Some(record) = segment.get(next..).filter(|rest| rest.len() >= BLOCK_BYTES) {
@@ -215,7 +215,7 @@ fn read_segment(segment: &[u8], superblock: &Superblock, steps: &mut BTreeMap<u6
         if !is_in_place || last.is_some_and(|last| stamp.sequence <= last) {
             continue;
         }
-        let step = if let Some(tombstones) = read_tombstones(record) {
+        let event = if let Some(tombstones) = read_tombstones(record) {
             SegmentEvent::Tombstoned(tombstones)
         } else if let Ok(shard) = ShardHeader::read(record, crc64)
             && shard.read_table(record).is_ok()
@@ -233,7 +233,7 @@ fn read_segment(segment: &[u8], superblock: &Superblock, steps: &mut BTreeMap<u6
         } else {
             continue;
         };
-        steps.insert(stamp.sequence, step);
+        events.insert(stamp.sequence, event);
         last = Some(stamp.sequence);
     }
 }

@@ -99,21 +99,21 @@ impl Intruder {
     /// Asks for something with a URL that must not be good for anything.
     async fn send_unauthorized(&mut self, description: &str, secret: &str, wait: Duration) {
         let (key, credentials) = (self.key(), Credentials::new(KEYS.0, secret));
-        let holds = Duration::from_secs(if wait.is_zero() { 60 } else { 1 });
+        let validity = Duration::from_secs(if wait.is_zero() { 60 } else { 1 });
         let method = *["GET", "PUT", "DELETE"].choose(&mut self.random).unwrap_or(&"GET");
         let url = match method {
-            "GET" => self.bucket.get_object(Some(&credentials), &key).sign(holds),
-            "PUT" => self.bucket.put_object(Some(&credentials), &key).sign(holds),
-            _ => self.bucket.delete_object(Some(&credentials), &key).sign(holds),
+            "GET" => self.bucket.get_object(Some(&credentials), &key).sign(validity),
+            "PUT" => self.bucket.put_object(Some(&credentials), &key).sign(validity),
+            _ => self.bucket.delete_object(Some(&credentials), &key).sign(validity),
         };
         sleep(wait).await;
         let body: &[u8] = if method == "PUT" { b"intruded" } else { b"" };
-        let requested = async {
+        let request = async {
             let mut stream = send_head(method, url.as_str(), body.len() as u64).await?;
             stream.write_all(body).await?;
             read_status(&mut stream).await
         };
-        match timeout(TIMEOUT, requested).await {
+        match timeout(TIMEOUT, request).await {
             // Whoever may do nothing learns nothing either: not whether the object is there.
             Ok(Ok(status)) if status < 400 || status == 404 => {
                 let text = format!("{method} {key} {description} returned status {status}");
@@ -136,7 +136,7 @@ impl Intruder {
         let sent = self.random.random_range(0..content.len());
         let drips = if self.random.random_ratio(1, 4) { DRIPS.0 } else { 0 };
         let started = self.journal.now();
-        let requested = async {
+        let request = async {
             let mut stream = send_head("PUT", url.as_str(), bytes).await?;
             stream.write_all(content.get(..sent).unwrap_or_default()).await?;
             // The last byte is never sent.
@@ -146,7 +146,7 @@ impl Intruder {
             }
             anyhow::Ok(())
         };
-        self.report.aborted += usize::from(matches!(timeout(TIMEOUT, requested).await, Ok(Ok(()))));
+        self.report.aborted += usize::from(matches!(timeout(TIMEOUT, request).await, Ok(Ok(()))));
         self.journal.add(Record {
             client: self.number,
             endpoint: "a broken connection".to_owned(),

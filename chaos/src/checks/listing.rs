@@ -16,13 +16,13 @@ pub fn check(history: &[Record]) -> Vec<(String, Record)> {
     for record in history.iter().filter(|record| may_have_happened(record)) {
         writes.entry(&record.key).or_default().push(record);
     }
-    let mut found = Vec::new();
+    let mut problems = Vec::new();
     for listing in history {
         let Outcome::Listed(entries) = &listing.outcome else { continue };
         let mut listed: BTreeMap<&str, Value> = BTreeMap::new();
         for (key, value) in entries {
             if listed.insert(key, *value).is_some() {
-                found.push((format!("{key} is listed twice"), listing.clone()));
+                problems.push((format!("{key} is listed twice"), listing.clone()));
             }
         }
         let is_of_bucket = |key: &&str| is_versioned(key) == (listing.action == Action::ListLatest);
@@ -30,14 +30,14 @@ pub fn check(history: &[Record]) -> Vec<(String, Record)> {
         let keys: BTreeSet<&str> = known.chain(listed.keys().copied()).collect();
         for key in keys {
             let writes = writes.get(key).map_or(&[][..], Vec::as_slice);
-            let fault = match listed.get(key) {
+            let problem = match listed.get(key) {
                 None => check_missing(writes, listing),
                 Some(value) => check_listed(writes, listing, *value),
             };
-            found.extend(fault.map(|fault| (format!("{key}: {fault}"), listing.clone())));
+            problems.extend(problem.map(|problem| (format!("{key}: {problem}"), listing.clone())));
         }
     }
-    found
+    problems
 }
 
 fn may_have_happened(record: &Record) -> bool {

@@ -36,12 +36,12 @@ impl Violation {
 
 /// Every promise that a history shows broken, and those that could not be judged.
 pub fn check(history: &[Record]) -> Vec<Violation> {
-    let mut found = Vec::new();
+    let mut violations = Vec::new();
     for record in history {
         if let Outcome::Wrong(problem) = &record.outcome {
             let text =
                 format!("{} {} through {}: {problem}", record.action.kind(), record.key, record.endpoint);
-            found.push(Violation { invariant: "I3", text, at: record.ended });
+            violations.push(Violation { invariant: "I3", text, at: record.ended });
         }
     }
     let mut keys: BTreeMap<&str, Vec<&Record>> = BTreeMap::new();
@@ -50,21 +50,21 @@ pub fn check(history: &[Record]) -> Vec<Violation> {
         keys.entry(&record.key).or_default().push(record);
     }
     for (key, records) in keys {
-        found.extend(to_violation(key, register::check(&records)));
+        violations.extend(to_violation(key, register::check(&records)));
     }
     for (key, version, records) in versions::version_histories(history) {
         let records: Vec<&Record> = records.iter().collect();
-        found.extend(to_violation(&format!("{key}: {version:?}"), register::check(&records)));
+        violations.extend(to_violation(&format!("{key}: {version:?}"), register::check(&records)));
     }
-    found.extend(versions::check(history));
-    found.extend(permissions::check(history));
+    violations.extend(versions::check(history));
+    violations.extend(permissions::check(history));
     let lists = listing::check(history).into_iter();
-    found.extend(lists.map(|(text, record)| Violation {
+    violations.extend(lists.map(|(text, record)| Violation {
         invariant: "I2",
         text: format!("LIST through {}: {text}", record.endpoint),
         at: record.ended,
     }));
-    found
+    violations
 }
 
 /// What the search found of an object or a version, if that breaks a promise.

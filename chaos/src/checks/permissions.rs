@@ -22,29 +22,33 @@ pub fn check(history: &[Record]) -> Vec<Violation> {
     buckets.into_values().flat_map(|(changes, uses)| check_requests(changes, &uses)).collect()
 }
 
-fn check_requests(mut changes: Vec<&Record>, uses: &[&Record]) -> Vec<Violation> {
+fn check_requests(mut changes: Vec<&Record>, requests: &[&Record]) -> Vec<Violation> {
     changes.sort_by_key(|change| change.began);
     let is_certain = |change: &&Record| change.outcome == Outcome::Done;
     // What nobody knows of may happen at any time from then on, or never, and what came after it says nothing.
     let certain = changes.iter().take_while(|change| is_certain(change)).count();
     let known = changes.get(..=certain).unwrap_or(&changes);
-    let wrong = |used: &&Record| {
-        let first = known.iter().rposition(|change| is_certain(change) && change.ended < used.began)?;
-        let mut possible = known.iter().skip(first).take_while(|change| change.began <= used.ended);
-        let problem = match used.outcome {
-            Outcome::Done if !possible.any(|change| allows(&change.action, &used.action)) => {
+    let wrong = |request: &&Record| {
+        let first = known.iter().rposition(|change| is_certain(change) && change.ended < request.began)?;
+        let mut possible = known.iter().skip(first).take_while(|change| change.began <= request.ended);
+        let problem = match request.outcome {
+            Outcome::Done if !possible.any(|change| allows(&change.action, &request.action)) => {
                 "succeeded, although it had been forbidden"
             }
-            Outcome::Refused if possible.all(|change| allows(&change.action, &used.action)) => {
+            Outcome::Refused if possible.all(|change| allows(&change.action, &request.action)) => {
                 "was denied, although it had been allowed"
             }
             _ => return None,
         };
-        let text =
-            format!("{}: {} through {} {problem} earlier", used.key, used.action.kind(), used.endpoint);
-        Some(Violation { invariant: "I12", text, at: used.ended })
+        let text = format!(
+            "{}: {} through {} {problem} earlier",
+            request.key,
+            request.action.kind(),
+            request.endpoint
+        );
+        Some(Violation { invariant: "I12", text, at: request.ended })
     };
-    uses.iter().filter_map(wrong).collect()
+    requests.iter().filter_map(wrong).collect()
 }
 
 /// Whether it is allowed once this was done.

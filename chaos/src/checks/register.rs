@@ -64,7 +64,7 @@ pub fn check(records: &[&Record]) -> Verdict {
     // At one and the same moment requests come before answers: what may overlap does.
     events.sort_unstable();
     let (mut open, mut completed) = (BTreeSet::new(), BTreeSet::new());
-    let mut now = HashSet::from([SearchState { state: None, applied: BTreeSet::new() }]);
+    let mut states = HashSet::from([SearchState { state: None, applied: BTreeSet::new() }]);
     for (_, is_response, number) in events {
         if !is_response {
             open.insert(number);
@@ -72,7 +72,7 @@ pub fn check(records: &[&Record]) -> Verdict {
         }
         let record =
             || Box::new(operations.get(number).map_or_else(placeholder_record, |it| it.record.clone()));
-        let Some(reached) = reachable_states(&operations, (&open, &completed), now, number) else {
+        let Some(reached) = reachable_states(&operations, (&open, &completed), states, number) else {
             return Verdict::Undecided(record());
         };
         if reached.is_empty() {
@@ -80,7 +80,7 @@ pub fn check(records: &[&Record]) -> Verdict {
         }
         open.remove(&number);
         completed.insert(number);
-        now = without_dominated(reached, &operations);
+        states = without_dominated(reached, &operations);
     }
     Verdict::Linearizable
 }
@@ -126,12 +126,12 @@ fn observed_value(record: &Record) -> Option<Value> {
 }
 
 /// Versions that nobody saw are one and the same to everybody who looked, and so are markers.
-fn anonymize(effect: Effect, observed_value: &HashSet<Value>) -> Effect {
+fn anonymize(effect: Effect, observed: &HashSet<Value>) -> Effect {
     match effect {
-        Effect::Write { new: Some(value), condition } if !observed_value.contains(&value) => {
+        Effect::Write { new: Some(value), condition } if !observed.contains(&value) => {
             Effect::Write { new: Some(Value(value.bytes().min(1))), condition }
         }
-        Effect::Write { new: None, condition: Condition::Is(value) } if !observed_value.contains(&value) => {
+        Effect::Write { new: None, condition: Condition::Is(value) } if !observed.contains(&value) => {
             Effect::Write { new: None, condition: Condition::Is(Value(value.bytes().min(1))) }
         }
         effect => effect,
@@ -212,16 +212,16 @@ fn underlying_versions(
 fn reachable_states(
     operations: &[Operation<'_>],
     (open, completed): (&BTreeSet<usize>, &BTreeSet<usize>),
-    now: HashSet<SearchState>,
+    states: HashSet<SearchState>,
     number: usize,
 ) -> Option<Vec<SearchState>> {
     let mut reached = Vec::new();
     let mut known = VisitedStates::default();
     // In the order of the number of operations that were used, so that the least comes first.
     let mut next: VecDeque<SearchState> = VecDeque::new();
-    let mut now: Vec<SearchState> = now.into_iter().collect();
-    now.sort_by_key(|config| config.applied.len());
-    next.extend(now.into_iter().filter(|config| known.add(config, operations)));
+    let mut states: Vec<SearchState> = states.into_iter().collect();
+    states.sort_by_key(|config| config.applied.len());
+    next.extend(states.into_iter().filter(|config| known.add(config, operations)));
     while let Some(config) = next.pop_front() {
         if config.applied.contains(&number) {
             let mut config = config;

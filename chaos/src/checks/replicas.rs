@@ -81,16 +81,16 @@ impl Elections {
 
 /// Compares the tables of all replicas, group by group, at the same entry. Nothing may write meanwhile.
 pub async fn compare(metadata: &Metadata, replicas: usize) -> Vec<Violation> {
-    let mut found = Vec::new();
+    let mut violations = Vec::new();
     for group in std::iter::once(MetaGroupId(0)).chain(metadata.index_groups()) {
-        let (started, mut turns) = (Instant::now(), 0);
+        let (started, mut attempts) = (Instant::now(), 0);
         let text = loop {
             let digests = metadata.digests(group).await;
-            turns += 1;
+            attempts += 1;
             match compare_digests(&digests, replicas) {
                 Some(Ok(())) => break None,
                 Some(Err(text)) => break Some(format!("{group}: {text}")),
-                None if started.elapsed() > CATCH_UP_LIMIT.0 && turns >= CATCH_UP_LIMIT.1 => {
+                None if started.elapsed() > CATCH_UP_LIMIT.0 && attempts >= CATCH_UP_LIMIT.1 => {
                     let indexes: Vec<u64> = digests.iter().map(|(_, index, _)| *index).collect();
                     break Some(format!(
                         "{group}: the {replicas} replicas did not reach the same log entry: {indexes:?}"
@@ -99,9 +99,9 @@ pub async fn compare(metadata: &Metadata, replicas: usize) -> Vec<Violation> {
                 None => sleep(POLL_INTERVAL).await,
             }
         };
-        found.extend(text.map(|text| Violation::new("I8", text)));
+        violations.extend(text.map(|text| Violation::new("I8", text)));
     }
-    found
+    violations
 }
 
 /// Whether all have the same; nothing when they are at different entries, or not all there.

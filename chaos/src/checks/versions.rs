@@ -44,7 +44,7 @@ const PRESENT: Value = Value(1);
 
 /// What became of each version that was asked for by its id, in the words of a key that has one version only.
 pub fn version_histories(history: &[Record]) -> Vec<(&str, Value, Vec<Record>)> {
-    let mut lives: BTreeMap<(&str, Value), Vec<Record>> = BTreeMap::new();
+    let mut histories: BTreeMap<(&str, Value), Vec<Record>> = BTreeMap::new();
     for record in history.iter().filter(|record| !is_impossible(record)) {
         let added = Action::Put { value: PRESENT, condition: Condition::None, parts: false };
         let (version, action) = match record.action {
@@ -59,11 +59,15 @@ pub fn version_histories(history: &[Record]) -> Vec<(&str, Value, Vec<Record>)> 
             Outcome::Saw(Some(_)) => Outcome::Saw(Some(PRESENT)),
             outcome => outcome.clone(),
         };
-        lives.entry((&record.key, version)).or_default().push(Record { action, outcome, ..record.clone() });
+        histories.entry((&record.key, version)).or_default().push(Record {
+            action,
+            outcome,
+            ..record.clone()
+        });
     }
     // Of the others, nobody saw more than the search of their key does.
     let is_seen = |record: &Record| !matches!(record.action, Action::Put { .. });
-    let seen = lives.into_iter().filter(|(_, records)| records.iter().any(is_seen));
+    let seen = histories.into_iter().filter(|(_, records)| records.iter().any(is_seen));
     seen.map(|((key, version), records)| (key, version, records)).collect()
 }
 
@@ -75,13 +79,13 @@ pub fn check(history: &[Record]) -> Vec<Violation> {
     for record in writes.filter(|record| !is_impossible(record)) {
         keys.entry(&record.key).or_default().push(record);
     }
-    let mut found = Vec::new();
+    let mut violations = Vec::new();
     for record in history {
         let writes = keys.get(&*record.key).map_or(&[][..], Vec::as_slice);
         if let Some(problem) = check_removal(record, writes) {
             let text =
                 format!("{}: {} through {} {problem}", record.key, record.action.kind(), record.endpoint);
-            found.push(Violation { invariant: "I11", text, at: record.ended });
+            violations.push(Violation { invariant: "I11", text, at: record.ended });
         }
         let Outcome::ListedVersions(listed) = &record.outcome else { continue };
         let mut listed_by_key: BTreeMap<&str, Vec<&ListedVersion>> = BTreeMap::new();
@@ -93,15 +97,15 @@ pub fn check(history: &[Record]) -> Vec<Violation> {
             let listed = listed_by_key.remove(key).unwrap_or_default();
             if let Some(problem) = check_listed(&listed, writes, record) {
                 let text = format!("{key}: LIST versions through {}: {problem}", record.endpoint);
-                found.push(Violation { invariant: "I2", text, at: record.ended });
+                violations.push(Violation { invariant: "I2", text, at: record.ended });
             }
         }
         if let Some(key) = listed_by_key.keys().next() {
             let text = format!("{key}: appears in LIST versions, but was never stored");
-            found.push(Violation { invariant: "I2", text, at: record.ended });
+            violations.push(Violation { invariant: "I2", text, at: record.ended });
         }
     }
-    found
+    violations
 }
 
 /// What is wrong with the answer to a removal; a version that was gone already is removed again without a word.
@@ -154,13 +158,13 @@ fn check_listed(listed: &[&ListedVersion], writes: &[&Record], listing: &Record)
         if let Some(newer) = after.iter().find(is_newer) {
             return Some(format!("{version:?} is listed before {:?}, which is newer", newer.version));
         }
-        let covers = |write: &&&Record| {
+        let supersedes = |write: &&&Record| {
             let persists = |version| !may_be_removed(writes, version, listing);
             write.action.adds().is_some_and(persists)
                 && write.began > latest_effect_time(added)
                 && latest_effect_time(write) < listing.began
         };
-        if entry.is_latest && writes.iter().any(|write| covers(&write)) {
+        if entry.is_latest && writes.iter().any(|write| supersedes(&write)) {
             return Some(format!("{version:?} is listed as the latest, but had been superseded"));
         }
     }

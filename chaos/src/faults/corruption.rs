@@ -47,11 +47,11 @@ pub fn flip_bits(target: &Path, random: &mut StdRng) -> Result<String> {
     let mut flipped = 0;
     for _ in 0..PROBES_MAX {
         let (file, bytes) = segments.choose(random).context("the disk has no segments")?;
-        let place = random.random_range(0..(*bytes).max(1));
+        let offset = random.random_range(0..(*bytes).max(1));
         let mut byte = [0];
-        if file.read_at(&mut byte, place)? == 1 && byte != [0] {
+        if file.read_at(&mut byte, offset)? == 1 && byte != [0] {
             let bit = random.random_range(0..8);
-            file.write_all_at(&[byte[0] ^ 1 << bit], place)?;
+            file.write_all_at(&[byte[0] ^ 1 << bit], offset)?;
             flipped += 1;
         }
         if flipped == FLIPS {
@@ -110,7 +110,8 @@ mod tests {
     fn lost_writes_revert_and_misdirected_writes_move() {
         let dir = tempfile::tempdir().unwrap();
         let segment = dir.path().join("segment-0");
-        let is = |byte: u8| std::fs::read(&segment).unwrap().iter().filter(|found| **found == byte).count();
+        let count_of =
+            |byte: u8| std::fs::read(&segment).unwrap().iter().filter(|found| **found == byte).count();
         for misdirect in [false, true] {
             std::fs::write(&segment, vec![1; 64 * BLOCK_BYTES]).unwrap();
             let before = DiskSnapshot::take(dir.path()).unwrap();
@@ -118,7 +119,7 @@ mod tests {
             std::fs::write(&segment, [vec![1; 32 * BLOCK_BYTES], vec![2; 32 * BLOCK_BYTES]].concat())
                 .unwrap();
             before.lose_writes(misdirect, &mut StdRng::seed_from_u64(1)).unwrap();
-            assert!((24 * BLOCK_BYTES..32 * BLOCK_BYTES).contains(&is(2)), "{}", is(2));
+            assert!((24 * BLOCK_BYTES..32 * BLOCK_BYTES).contains(&count_of(2)), "{}", count_of(2));
             let is_misdirected = std::fs::read(&segment).unwrap()[..32 * BLOCK_BYTES].contains(&2);
             assert_eq!(is_misdirected, misdirect);
         }

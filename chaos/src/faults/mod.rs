@@ -69,12 +69,12 @@ pub async fn inject(
     journal: &Journal,
     seed: u64,
 ) -> Vec<InjectedFault> {
-    let zero = Instant::now();
+    let start = Instant::now();
     let mut random = StdRng::seed_from_u64(seed ^ 0xb175);
     let all = planned.into_iter().enumerate().map(|(number, mut fault)| {
         let mut random = StdRng::seed_from_u64(random.random());
         async move {
-            sleep_until(zero + fault.at).await;
+            sleep_until(start + fault.at).await;
             if fault.victim.starts_with("meta") && !fault.kind.causes_outage() && random.random_ratio(2, 3) {
                 fault.victim = leader(cluster, metadata, &mut random).await.unwrap_or(fault.victim);
             }
@@ -139,8 +139,8 @@ async fn leader(cluster: &Cluster, metadata: &Metadata, random: &mut StdRng) -> 
     Some(format!("meta-{}", 1 + listed.iter().position(|known| known == address)?))
 }
 
-fn undo(cluster: &Cluster, end: Undo) -> Result<()> {
-    match end {
+fn undo(cluster: &Cluster, action: Undo) -> Result<()> {
+    match action {
         Undo::None => Ok(()),
         Undo::RestoreSpace(disk) => resize(&disk, SMALL_DISK_BYTES),
         Undo::Resume(pid) | Undo::StopThrottling(pid) => Ok(kill_process(pid, Signal::CONT)?),
@@ -208,10 +208,10 @@ fn resize(disk: &Path, bytes: u64) -> Result<()> {
     let status = rustix::fs::statvfs(disk).with_context(|| format!("failed to stat {}", disk.display()))?;
     let used = (status.f_blocks - status.f_bfree) * status.f_frsize;
     let size = format!("remount,size={}", bytes.max(used));
-    let injected =
+    let output =
         Command::new("mount").args(["-o", &size]).arg(disk).output().context("failed to run mount")?;
-    if !injected.status.success() {
-        bail!("mount: {}", String::from_utf8_lossy(&injected.stderr).trim());
+    if !output.status.success() {
+        bail!("mount: {}", String::from_utf8_lossy(&output.stderr).trim());
     }
     Ok(())
 }
@@ -237,12 +237,12 @@ fn cut(cluster: &Cluster, fault: &PlannedFault, number: u16, random: &mut StdRng
         }
         _ => {}
     }
-    let sent = peers.iter().map(|peer| (victim, *peer));
+    let outbound = peers.iter().map(|peer| (victim, *peer));
     let inbound = peers.iter().map(|peer| (*peer, victim));
     let (direction, pairs): (&str, Vec<(&str, &str)>) = match random.random_range(0..3) {
-        0 => ("traffic to", sent.collect()),
+        0 => ("traffic to", outbound.collect()),
         1 => ("traffic from", inbound.collect()),
-        _ => ("traffic to and from", sent.chain(inbound).collect()),
+        _ => ("traffic to and from", outbound.chain(inbound).collect()),
     };
     let peer_names = if peers.len() + 1 == cluster.names.len() { "all".to_owned() } else { peers.join(" ") };
     let cut = network.cut(number, &pairs)?;
@@ -255,10 +255,10 @@ fn cut(cluster: &Cluster, fault: &PlannedFault, number: u16, random: &mut StdRng
 /// Takes a folder away from under its process.
 pub fn wipe(target: &Path) -> Result<String> {
     if is_mounted(target) {
-        let injected =
+        let output =
             Command::new("umount").arg("--lazy").arg(target).output().context("failed to run umount")?;
-        if !injected.status.success() {
-            bail!("umount: {}", String::from_utf8_lossy(&injected.stderr).trim());
+        if !output.status.success() {
+            bail!("umount: {}", String::from_utf8_lossy(&output.stderr).trim());
         }
         return Ok("unmounted its disk while it was running".to_owned());
     }
@@ -310,8 +310,9 @@ mod tests {
         }
         map.groups = plan(&map, 1);
         let written_to = |nodes: u32| {
-            let away = ShardIndex::all().zip((1..=nodes).cycle());
-            let overrides = away.map(|(index, node)| Override { index, target: TargetId(node) }).collect();
+            let placements = ShardIndex::all().zip((1..=nodes).cycle());
+            let overrides =
+                placements.map(|(index, node)| Override { index, target: TargetId(node) }).collect();
             let id = StripeId { meta_group: MetaGroupId(1), lease: LeaseId(1), counter: 1 };
             let (digests, group, epoch) = ([Digest([0; 16]); 14], GroupId(0), Epoch(1));
             let row = StripeRow { id, group, epoch, data_bytes: 1, live_bytes: 1, digests, overrides };

@@ -34,12 +34,12 @@ impl Proxy {
         let address = format!("http://{}", listener.local_addr()?);
         let mut listening = JoinSet::new();
         listening.spawn(async move {
-            let mut lines = JoinSet::new();
+            let mut connections = JoinSet::new();
             for number in 0.. {
                 let Ok((client, _)) = listener.accept().await else { return };
                 let random = StdRng::seed_from_u64(seed ^ number << 20);
-                lines.spawn(proxy_connection(client, to.clone(), random));
-                while lines.try_join_next().is_some() {}
+                connections.spawn(proxy_connection(client, to.clone(), random));
+                while connections.try_join_next().is_some() {}
             }
         });
         Ok(Self { address, _task: listening })

@@ -31,14 +31,14 @@ const SECRET: &str = "a-guest-and-no-more";
 pub async fn run(metadata: Metadata, gateways: Vec<String>, journal: Journal, seed: u64, end: Instant) {
     // Which guest is there; 0: none yet.
     let guest = AtomicU32::new(0);
-    let uses = (1..).zip(&gateways).map(|(number, address)| {
+    let guest_clients = (1..).zip(&gateways).map(|(number, address)| {
         let random = StdRng::seed_from_u64(seed ^ u64::from(FIRST_CLIENT + number) << 40);
         let user = Guest { number, address, journal: &journal, random };
         user.run(&guest, end)
     });
     let random = StdRng::seed_from_u64(seed ^ u64::from(FIRST_CLIENT) << 40);
-    let host = Admin { metadata, gateways: &gateways, journal: &journal, random };
-    tokio::join!(host.run(&guest, end), join_all(uses));
+    let admin = Admin { metadata, gateways: &gateways, journal: &journal, random };
+    tokio::join!(admin.run(&guest, end), join_all(guest_clients));
 }
 
 fn name(guest: u32) -> String {

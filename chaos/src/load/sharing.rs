@@ -37,8 +37,8 @@ pub async fn run(metadata: Metadata, gateways: Vec<String>, journal: Journal, se
         let visitor = Visitor { number, address, journal: &journal, random: random(number) };
         visitor.run(&bucket, end)
     });
-    let host = Admin { metadata, gateways: &gateways, journal: &journal, random: random(0) };
-    tokio::join!(host.run(&bucket, end), join_all(visits));
+    let admin = Admin { metadata, gateways: &gateways, journal: &journal, random: random(0) };
+    tokio::join!(admin.run(&bucket, end), join_all(visits));
 }
 
 fn object(prefix: u8) -> String {

@@ -62,9 +62,10 @@ impl Journal {
 
 /// Every key of the workload.
 pub fn keys() -> Vec<String> {
-    let of = |kind, count| (0..count).map(move |number| format!("{kind}/{number}"));
-    let stay = of("hot", HOT_KEYS).chain(of("cold", COLD_KEYS)).chain(of("kept", WRITE_ONCE_KEYS));
-    stay.chain(expiry::keys()).collect()
+    let numbered = |kind, count| (0..count).map(move |number| format!("{kind}/{number}"));
+    let permanent =
+        numbered("hot", HOT_KEYS).chain(numbered("cold", COLD_KEYS)).chain(numbered("kept", WRITE_ONCE_KEYS));
+    permanent.chain(expiry::keys()).collect()
 }
 
 /// One client.
@@ -105,8 +106,8 @@ impl Worker {
 
     /// What it does next, and to which object.
     pub(super) fn next_request(&mut self) -> (String, Action) {
-        let is_of_versions = self.endpoint.versioned.is_some() && self.random.random_ratio(1, 3);
-        if is_of_versions { self.choose_versioned() } else { self.choose() }
+        let is_versioned_request = self.endpoint.versioned.is_some() && self.random.random_ratio(1, 3);
+        if is_versioned_request { self.choose_versioned() } else { self.choose() }
     }
 
     /// The same request once more: each version is sent once, so that a history tells which of them came to be.

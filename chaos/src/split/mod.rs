@@ -89,9 +89,9 @@ pub async fn run(arguments: SplitArguments) -> Result<usize> {
         encrypt: false,
         backup_interval: BACKUP_INTERVAL,
     };
-    let place = arguments.data.clone().unwrap_or_else(std::env::temp_dir);
-    tables::check_space(&place, arguments.objects)?;
-    let temporary = tempfile::Builder::new().prefix("tenfour-split-").tempdir_in(&place)?;
+    let parent_dir = arguments.data.clone().unwrap_or_else(std::env::temp_dir);
+    tables::check_space(&parent_dir, arguments.objects)?;
+    let temporary = tempfile::Builder::new().prefix("tenfour-split-").tempdir_in(&parent_dir)?;
     let dir = temporary.path().to_path_buf();
 
     let started = Instant::now();
@@ -101,27 +101,28 @@ pub async fn run(arguments: SplitArguments) -> Result<usize> {
     let fill_time = started.elapsed();
     println!("stored in {:.0} s; splitting the group under load", fill_time.as_secs_f64());
 
-    let (journal, zero) = (Journal::default(), SystemTime::now().duration_since(SystemTime::UNIX_EPOCH)?);
+    let (journal, start_time) =
+        (Journal::default(), SystemTime::now().duration_since(SystemTime::UNIX_EPOCH)?);
     let mut cluster = Cluster::start(&dir, &options).await?;
     let result = LocalSet::new()
         .run_until(run_split(&cluster, &options.program, &arguments, &objects, &journal))
         .await;
     save(&dir.join("history.jsonl"), &journal.records())?;
     let stopped = cluster.stop().await;
-    let judged = result.map(|mut report| {
+    let checked = result.map(|mut report| {
         if let Err(error) = stopped {
             report.violations.push(Violation::new("I9", format!("{error:#}")));
         }
-        let zero = u64::try_from(zero.as_micros()).unwrap_or(0);
-        report.violations.extend(resources::check_exits(&cluster, &report.progress.killed, zero));
+        let start_time = u64::try_from(start_time.as_micros()).unwrap_or(0);
+        report.violations.extend(resources::check_exits(&cluster, &report.progress.killed, start_time));
         report
     });
-    if !judged.as_ref().is_ok_and(|report| report.violations.is_empty()) {
+    if !checked.as_ref().is_ok_and(|report| report.violations.is_empty()) {
         // Logs and history tell why; the data is large.
         remove_data(&cluster.dir)?;
         keep(Some(temporary));
     }
-    let report = judged?;
+    let report = checked?;
     print(&arguments, fill_time, &report);
     Ok(report.violations.len())
 }
@@ -156,8 +157,8 @@ async fn run_split(
 
     let (stop, stopped) = watch::channel(false);
     let mut clients = JoinSet::new();
-    let of_each = endpoints.iter().flat_map(|each| std::iter::repeat_n(each, arguments.clients.into()));
-    for (client, endpoint) in (0..).zip(of_each) {
+    let per_client = endpoints.iter().flat_map(|each| std::iter::repeat_n(each, arguments.clients.into()));
+    for (client, endpoint) in (0..).zip(per_client) {
         let worker = Worker::new(client, endpoint.clone(), journal.clone(), arguments.seed);
         clients.spawn_local(retrying::run(worker, stopped.clone()));
     }

@@ -52,20 +52,20 @@ impl SplitProgress {
         kill_leaders: bool,
         timeout: Duration,
     ) -> Result<Self> {
-        let (mut seen, started) = (Self::default(), Instant::now());
+        let (mut progress, started) = (Self::default(), Instant::now());
         let mut last = started;
         loop {
             let split = splitting::fetch(metadata).await;
             let now = Instant::now();
             let elapsed = now - std::mem::replace(&mut last, now);
-            seen.measure(cluster);
+            progress.measure(cluster);
             let reason = match split.map(|splits| splits.current) {
-                Ok(None) => return Ok(seen),
+                Ok(None) => return Ok(progress),
                 Ok(Some(split)) => {
-                    seen.record_phase(split.phase, elapsed);
-                    if kill_leaders && seen.may_kill(&split) {
+                    progress.record_phase(split.phase, elapsed);
+                    if kill_leaders && progress.may_kill(&split) {
                         // Else nobody leads just then.
-                        seen.killed.extend(kill_leader(cluster, metadata, split.parent, journal).await);
+                        progress.killed.extend(kill_leader(cluster, metadata, split.parent, journal).await);
                     }
                     format!("{split:?}")
                 }
@@ -103,7 +103,7 @@ impl SplitProgress {
     }
 
     fn measure(&mut self, cluster: &Cluster) {
-        let metas = cluster.pids().into_iter().filter(|(phase_name, _)| phase_name.starts_with("meta"));
+        let metas = cluster.pids().into_iter().filter(|(name, _)| name.starts_with("meta"));
         let memory = metas.filter_map(|(_, pid)| peak_kib(pid)).max();
         self.memory_kib = self.memory_kib.max(memory.unwrap_or(0));
         self.disk_bytes = self.disk_bytes.max(largest_replica_bytes(cluster));
@@ -119,8 +119,8 @@ pub(super) fn largest_replica_bytes(cluster: &Cluster) -> u64 {
 fn disk_usage(dir: &Path) -> u64 {
     let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
     let bytes = entries.map(|entry| match entry.metadata() {
-        Ok(found) if found.is_dir() => disk_usage(&entry.path()),
-        Ok(found) => found.blocks() * 512,
+        Ok(stat) if stat.is_dir() => disk_usage(&entry.path()),
+        Ok(stat) => stat.blocks() * 512,
         Err(_) => 0,
     });
     bytes.sum()
@@ -154,17 +154,17 @@ mod tests {
             phase,
             copied: copied.iter().copied().collect(),
         };
-        let mut seen = SplitProgress::default();
-        seen.record_phase(SplitPhase::Copying, Duration::from_secs(1));
-        assert!(!seen.may_kill(&split(SplitPhase::Copying, &[])));
-        assert!(seen.may_kill(&split(SplitPhase::Copying, &[2])));
-        seen.record_phase(SplitPhase::Copying, KILL_AFTER);
-        assert!(seen.may_kill(&split(SplitPhase::Copying, &[])));
+        let mut progress = SplitProgress::default();
+        progress.record_phase(SplitPhase::Copying, Duration::from_secs(1));
+        assert!(!progress.may_kill(&split(SplitPhase::Copying, &[])));
+        assert!(progress.may_kill(&split(SplitPhase::Copying, &[2])));
+        progress.record_phase(SplitPhase::Copying, KILL_AFTER);
+        assert!(progress.may_kill(&split(SplitPhase::Copying, &[])));
         let (kind, victim, note) = (Kind::KillMeta, "meta-1".to_owned(), String::new());
-        seen.killed.push(InjectedFault { kind, victim, at: 0, until: 0, note, happened: true });
-        assert!(!seen.may_kill(&split(SplitPhase::Copying, &[2])));
-        assert!(!seen.may_kill(&split(SplitPhase::Bootstrapping, &[1, 2, 3])));
-        assert!(seen.may_kill(&split(SplitPhase::Trimming, &[1, 2, 3])));
-        assert_eq!(seen.phases, [(SplitPhase::Copying, Duration::from_secs(1) + KILL_AFTER)]);
+        progress.killed.push(InjectedFault { kind, victim, at: 0, until: 0, note, happened: true });
+        assert!(!progress.may_kill(&split(SplitPhase::Copying, &[2])));
+        assert!(!progress.may_kill(&split(SplitPhase::Bootstrapping, &[1, 2, 3])));
+        assert!(progress.may_kill(&split(SplitPhase::Trimming, &[1, 2, 3])));
+        assert_eq!(progress.phases, [(SplitPhase::Copying, Duration::from_secs(1) + KILL_AFTER)]);
     }
 }

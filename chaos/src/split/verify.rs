@@ -27,7 +27,7 @@ pub(super) async fn check(
     metadata.refresh_config().await?;
     let groups = metadata.index_groups();
     let listed = futures::future::try_join_all(groups.iter().map(|group| list(metadata, *group, objects)));
-    let (mut found, mut listed_of, mut violations) = (0, BTreeMap::new(), Vec::new());
+    let (mut found, mut counts, mut violations) = (0, BTreeMap::new(), Vec::new());
     for (group, (count, misplaced)) in groups.iter().zip(listed.await?) {
         let counted = usage_count(metadata, *group, objects).await?;
         if counted != count {
@@ -41,7 +41,7 @@ pub(super) async fn check(
         );
         found += count;
         if count > 0 {
-            listed_of.insert(*group, count);
+            counts.insert(*group, count);
         }
     }
     if found != objects.count {
@@ -49,7 +49,7 @@ pub(super) async fn check(
         violations.push(Violation::new("I1", text));
     }
     violations.extend(sample_requests(cluster, objects).await?);
-    Ok((listed_of, violations))
+    Ok((counts, violations))
 }
 
 /// How many of them a group lists, and the first whose key is another group's. No key is there twice: each has one slot, and each slot one group.
@@ -96,7 +96,7 @@ async fn sample_requests(cluster: &Cluster, objects: &Objects) -> Result<Vec<Vio
         .collect::<Result<_, _>>()?;
     let mut clients = clients.iter().cycle();
     let mut client = || clients.next().context("no gateway serves HTTP");
-    let mut found = Vec::new();
+    let mut violations = Vec::new();
     for number in evenly_spaced(objects, HEAD_SAMPLES) {
         let Some(number) = (number..objects.end).find(|number| objects.contains(*number)) else { continue };
         let key = key(number);
@@ -104,9 +104,9 @@ async fn sample_requests(cluster: &Cluster, objects: &Objects) -> Result<Vec<Vio
             Ok(response) if response.header("etag").and_then(parse_etag) == Some(etag()) => {}
             Ok(response) => {
                 let text = format!("HEAD {key}: unexpected ETag {:?}", response.header("etag"));
-                found.push(Violation::new("I3", text));
+                violations.push(Violation::new("I3", text));
             }
-            Err(error) => found.push(Violation::new("I1", format!("HEAD {key}: {error}"))),
+            Err(error) => violations.push(Violation::new("I1", format!("HEAD {key}: {error}"))),
         }
     }
     for number in evenly_spaced(objects, LIST_SAMPLES) {
@@ -118,10 +118,10 @@ async fn sample_requests(cluster: &Cluster, objects: &Objects) -> Result<Vec<Vio
         let listed: Vec<String> = listed.objects.into_iter().map(|(key, _)| key).collect();
         if listed != expected {
             let text = format!("LIST {prefix}: got {} keys, expected {}", listed.len(), expected.len());
-            found.push(Violation::new("I2", text));
+            violations.push(Violation::new("I2", text));
         }
     }
-    Ok(found)
+    Ok(violations)
 }
 
 /// So many numbers, as far as there are as many.

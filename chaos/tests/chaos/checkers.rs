@@ -256,18 +256,18 @@ fn a_lost_marker_is_caught() {
 
 #[test]
 fn version_persists_until_removed() {
-    let head_version = |seen: Option<u32>, when| {
+    let get_version = |seen: Option<u32>, when| {
         record("version/0", when, Action::GetVersion(value(1)), Outcome::Saw(seen.map(value)))
     };
     let covered = [add(1, (0, 10)), add(2, (20, 30)), mark(3, (40, 50))];
-    assert_accepted(&[&covered[..], &[head_version(Some(1), (60, 70))]].concat());
-    assert_caught(&[&covered[..], &[head_version(None, (60, 70))]].concat(), "explains GET");
+    assert_accepted(&[&covered[..], &[get_version(Some(1), (60, 70))]].concat());
+    assert_caught(&[&covered[..], &[get_version(None, (60, 70))]].concat(), "explains GET");
     let removed = [&covered[..], &[remove(value(1), (60, 70), Outcome::Done)]].concat();
-    assert_accepted(&[&removed[..], &[head_version(None, (80, 90))]].concat());
-    assert_caught(&[&removed[..], &[head_version(Some(1), (80, 90))]].concat(), "explains GET");
+    assert_accepted(&[&removed[..], &[get_version(None, (80, 90))]].concat());
+    assert_caught(&[&removed[..], &[get_version(Some(1), (80, 90))]].concat(), "explains GET");
     let perhaps = [&covered[..], &[remove(value(1), (60, 70), unknown())]].concat();
     assert_accepted(
-        &[&perhaps[..], &[head_version(Some(1), (80, 90)), head_version(None, (100, 110))]].concat(),
+        &[&perhaps[..], &[get_version(Some(1), (80, 90)), get_version(None, (100, 110))]].concat(),
     );
 }
 

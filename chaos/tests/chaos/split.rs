@@ -15,8 +15,8 @@ fn group_splits_under_load_and_leader_kills() {
     }
     let output = command.output().unwrap();
     let stdout = String::from_utf8_lossy(&output.stdout);
-    let reason = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "{stdout}\n{reason}");
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{stdout}\n{stderr}");
     assert!(stdout.contains("\n0 violations"), "{stdout}");
     // Half of its slots are the new group's.
     let halves = ["metadata group 1", "metadata group 3"].map(|group| {

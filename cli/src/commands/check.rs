@@ -175,7 +175,7 @@ mod tests {
         evaluate(health, Required { nodes, disks }).map_err(|error| error.to_string())
     }
 
-    fn fault(health: &Health, nodes: usize) -> String {
+    fn failure_line(health: &Health, nodes: usize) -> String {
         line(health, nodes, None).unwrap_err()
     }
 
@@ -184,15 +184,18 @@ mod tests {
         let down = |down| health(status(14, 14, down));
         assert_eq!(line(&down(0), 4, None).unwrap(), "4 more nodes and 1 metadata replicas may be lost");
         assert!(line(&down(2), 2, None).unwrap().ends_with("may be lost; down: n1, n2"));
-        assert_eq!(fault(&down(2), 3), "only 2 more nodes may be lost, but 3 are required; down: n1, n2");
-        assert!(fault(&down(5), 0).starts_with("some objects cannot be read"));
+        assert_eq!(
+            failure_line(&down(2), 3),
+            "only 2 more nodes may be lost, but 3 are required; down: n1, n2"
+        );
+        assert!(failure_line(&down(5), 0).starts_with("some objects cannot be read"));
         let mut damaged = down(0);
         damaged
             .status
             .repair
             .insert(NodeId(1), RepairProgress { shards_left: 3, ..RepairProgress::default() });
         assert!(line(&damaged, 4, None).unwrap().ends_with("; 3 shards still need to be rebuilt"));
-        assert!(fault(&health(ClusterStatus::default()), 0).contains("lay-groups"));
+        assert!(failure_line(&health(ClusterStatus::default()), 0).contains("lay-groups"));
     }
 
     #[test]
@@ -202,7 +205,7 @@ mod tests {
         assert_eq!(line(&host, 0, Some(2)).unwrap_err(), "only 1 more disks may be lost, but 2 are required");
         assert!(line(&host, 0, None).is_ok() && line(&host, 1, None).is_err());
         let one_replica = Health::new(status(4, 4, 0), BTreeSet::new(), replicas(1, 1));
-        assert_eq!(fault(&one_replica, 1), "no other metadata replica may be lost");
+        assert_eq!(failure_line(&one_replica, 1), "no other metadata replica may be lost");
     }
 
     #[test]
@@ -218,12 +221,12 @@ mod tests {
         let unserved =
             health(ClusterStatus { targets: [(NodeId(3), vec![disk])].into(), ..status(14, 14, 0) });
         assert_eq!(
-            fault(&unserved, 4),
+            failure_line(&unserved, 4),
             "only 3 more nodes may be lost, but 4 are required; disks out of service: t3 of n3"
         );
         let silent = Health::new(status(14, 14, 1), [NodeId(2), NodeId(3)].into(), replicas(3, 3));
         let expected = "only 1 more nodes may be lost, but 2 are required; down: n1; no heartbeat since the check started: n2, n3";
-        assert_eq!(fault(&silent, 2), expected);
+        assert_eq!(failure_line(&silent, 2), expected);
     }
 
     #[test]
@@ -238,32 +241,32 @@ mod tests {
         };
         let targets = [(NodeId(1), (1..=4).map(disk).collect())].into();
         let full = health(ClusterStatus { targets, ..status(1, 4, 0) });
-        assert_eq!(fault(&full, 0), "disks are full, and PUTs are rejected");
+        assert_eq!(failure_line(&full, 0), "disks are full, and PUTs are rejected");
         let mut unserved = health(status(14, 14, 0));
         unserved.status.leases.push((LeaseId(1), "gateway".to_owned()));
         unserved.status.holders_silent_ms.insert(LeaseId(1), 3_600_000);
-        assert_eq!(fault(&unserved, 0), "no gateway is responding");
+        assert_eq!(failure_line(&unserved, 0), "no gateway is responding");
     }
 
     #[test]
     fn misplaced_stripes_and_metadata_replicas_count() {
-        let whole = || health(status(14, 14, 0));
+        let healthy = || health(status(14, 14, 0));
         let with = |nodes, unreadable, complete| {
             let worst = Some(Tolerance { nodes, disks: nodes });
-            whole().with_stripes(StripeRedundancy {
+            healthy().with_stripes(StripeRedundancy {
                 worst,
                 unreadable,
                 complete,
                 ..StripeRedundancy::default()
             })
         };
-        assert_eq!(fault(&with(1, 0, true), 2), "only 1 more nodes may be lost, but 2 are required");
-        assert_eq!(fault(&with(1, 1, true), 0), "some objects cannot be read until disks return");
-        assert!(fault(&with(3, 0, false), 2).contains("too many misplaced shards"));
-        let present = |present| fault(&Health { metadata: replicas(present, 3), ..whole() }, 0);
+        assert_eq!(failure_line(&with(1, 0, true), 2), "only 1 more nodes may be lost, but 2 are required");
+        assert_eq!(failure_line(&with(1, 1, true), 0), "some objects cannot be read until disks return");
+        assert!(failure_line(&with(3, 0, false), 2).contains("too many misplaced shards"));
+        let present = |present| failure_line(&Health { metadata: replicas(present, 3), ..healthy() }, 0);
         assert_eq!(present(2), "no other metadata replica may be lost");
         assert_eq!(present(1), "a metadata group has no majority");
-        let stalled = Health { unavailable_groups: vec![MetaGroupId(1)], ..whole() };
-        assert_eq!(fault(&stalled, 0), "a metadata group is not responding");
+        let stalled = Health { unavailable_groups: vec![MetaGroupId(1)], ..healthy() };
+        assert_eq!(failure_line(&stalled, 0), "a metadata group is not responding");
     }
 }

@@ -88,8 +88,8 @@ fn create(arguments: &NewArguments) -> Result<()> {
     fs::create_dir_all(dir).with_path(dir)?;
     let [file, key, master, credentials] =
         ["cluster.toml", "cluster.key", "master.key", "credentials"].map(|name| dir.join(name));
-    if let Some(known) = [&file, &key, &master, &credentials].into_iter().find(|path| path.exists()) {
-        bail!("{} already exists: choose another directory", known.display());
+    if let Some(existing) = [&file, &key, &master, &credentials].into_iter().find(|path| path.exists()) {
+        bail!("{} already exists: choose another directory", existing.display());
     }
     let names = config::expand(hosts)?;
     let (replicas, nodes) = (*replicas as usize, names.len());
@@ -151,15 +151,15 @@ fn check(file: &Path) -> Result<()> {
     let (mut rows, mut disks_per_node, mut replicas) = (Vec::new(), Vec::new(), 0);
     for host in &shared.hosts {
         for role in host.roles() {
-            let part = effective_options(role, file, Some(&host.name))?;
-            let listen = match part.get("listen") {
+            let options = effective_options(role, file, Some(&host.name))?;
+            let listen = match options.get("listen") {
                 Some(toml::Value::Array(endpoints)) => {
                     endpoints.iter().filter_map(toml::Value::as_str).collect::<Vec<_>>().join("  ")
                 }
-                Some(place) => place.as_str().unwrap_or_default().to_owned(),
+                Some(address) => address.as_str().unwrap_or_default().to_owned(),
                 None => String::new(),
             };
-            let disks = part.get("target").and_then(toml::Value::as_array).map_or(0, Vec::len);
+            let disks = options.get("target").and_then(toml::Value::as_array).map_or(0, Vec::len);
             disks_per_node.extend((role == "node").then_some(disks));
             replicas += usize::from(role == "meta");
             let disks = if role == "node" { disks.to_string() } else { String::new() };
@@ -200,13 +200,13 @@ fn defaults(role: &str) -> Result<Table> {
         "node" => "id = 1\nlisten = []\ntarget = []",
         _ => "listen = '127.0.0.1:1'",
     };
-    let least: Table = format!("{needed}\n[cluster]\nid = ''\nkey_file = ''\nmetadata = []\n").parse()?;
+    let minimal: Table = format!("{needed}\n[cluster]\nid = ''\nkey_file = ''\nmetadata = []\n").parse()?;
     let mut all = match role {
-        "meta" => Table::try_from(least.clone().try_into::<MetaFile>()?)?,
-        "node" => Table::try_from(least.clone().try_into::<NodeFile>()?)?,
-        _ => Table::try_from(least.clone().try_into::<GatewayFile>()?)?,
+        "meta" => Table::try_from(minimal.clone().try_into::<MetaFile>()?)?,
+        "node" => Table::try_from(minimal.clone().try_into::<NodeFile>()?)?,
+        _ => Table::try_from(minimal.clone().try_into::<GatewayFile>()?)?,
     };
-    all.retain(|name, _| !least.contains_key(name));
+    all.retain(|name, _| !minimal.contains_key(name));
     Ok(all)
 }
 

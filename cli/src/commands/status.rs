@@ -51,14 +51,14 @@ pub async fn run(arguments: StatusArguments) -> Result<()> {
     }
     let metadata = connect(&arguments.which.section()?).await?;
     let report = Report::collect(&metadata, &arguments.which).await?;
-    let numbers = UsedIds::fetch(&metadata).await?;
+    let used_ids = UsedIds::fetch(&metadata).await?;
     if arguments.json {
         let mut json = report.as_json();
-        json["used_numbers"] = numbers.as_json();
+        json["used_numbers"] = used_ids.as_json();
         println!("{}", serde_json::to_string_pretty(&json)?);
     } else {
         report.print();
-        numbers.to_text().iter().for_each(|free| println!("\n{free}"));
+        used_ids.to_text().iter().for_each(|free| println!("\n{free}"));
     }
     Ok(())
 }
@@ -85,10 +85,14 @@ impl Report {
 
     fn print(&self) {
         let overview = &self.overview;
-        let Health { status, effective_map: served, .. } = &overview.health;
+        let Health { status, effective_map, .. } = &overview.health;
         let map = &status.map;
         println!("cluster {}   epoch {}   {}", status.cluster, map.epoch.0, level::to_text(&overview.level));
-        println!("placement groups at full width: {} of {}", served.groups_at_full_width(), map.groups.len());
+        println!(
+            "placement groups at full width: {} of {}",
+            effective_map.groups_at_full_width(),
+            map.groups.len()
+        );
         println!("{}", stripes::to_text(&overview.health.stripes));
         println!("{}", space::to_text(status));
         println!("{}", repair::to_text(status));
@@ -116,7 +120,7 @@ impl Report {
 
     fn print_nodes(&self) {
         let health = &self.overview.health;
-        let Health { status, effective_map: served, .. } = health;
+        let Health { status, effective_map, .. } = health;
         let map = &status.map;
         let row = |(id, node): (&NodeId, &Node)| {
             let reported = status.targets.get(id).map(Vec::as_slice).unwrap_or_default();
@@ -124,7 +128,8 @@ impl Report {
                 |target: TargetId| map.is_lost(target) && !reported.iter().any(|disk| disk.target == target);
             let targets =
                 map.targets.iter().filter(|(disk, target)| target.node == *id && !is_replaced(**disk));
-            let (usable, out): (Vec<_>, Vec<_>) = targets.partition(|(target, _)| served.is_usable(**target));
+            let (usable, out): (Vec<_>, Vec<_>) =
+                targets.partition(|(target, _)| effective_map.is_usable(**target));
             let silent = status.silent_ms.get(id).map_or("-".to_owned(), |silent| format!("{silent} ms"));
             vec![
                 id.to_string(),

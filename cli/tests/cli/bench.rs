@@ -31,12 +31,12 @@ fn fabric_bench_runs_on_shm_and_tcp() {
 
 #[test]
 fn rdma_bench_compares_with_http() {
-    let place = TestDirectory::new();
+    let temp_dir = TestDirectory::new();
     let rdma = format!("127.0.0.1:{}", free_ports(1));
     // Without a cache, so that every GET asks nodes, of whose time a part of the report speaks.
     let up = ["--nodes", "3", "--cache", "0", "--timeout-scale", "2", "--rdma", &rdma];
-    let up = TestCluster::start(&place, 1, &up);
-    let (dir, json) = (up.dir.display().to_string(), place.path().join("rows.json"));
+    let up = TestCluster::start(&temp_dir, 1, &up);
+    let (dir, json) = (up.dir.display().to_string(), temp_dir.path().join("rows.json"));
     let json_file = json.display().to_string();
     let options = ["--concurrency", "2", "--seconds", "1", "--rounds", "2", "--json", &json_file];
     let text = succeeded(&[&["rdma", "--data", &dir, "--fabric", "shm,tcp"], &options[..]].concat());
@@ -82,9 +82,9 @@ fn rdma_bench_compares_with_http() {
 
 #[test]
 fn encryption_bench_compares_with_plaintext_and_openssl() {
-    let place = TestDirectory::new();
-    let up = TestCluster::start(&place, 1, &["--nodes", "1", "--timeout-scale", "2"]);
-    let (dir, json) = (up.dir.display().to_string(), place.path().join("rows.json"));
+    let temp_dir = TestDirectory::new();
+    let up = TestCluster::start(&temp_dir, 1, &["--nodes", "1", "--timeout-scale", "2"]);
+    let (dir, json) = (up.dir.display().to_string(), temp_dir.path().join("rows.json"));
     let json_file = json.display().to_string();
     let options = ["encryption", "--data", &dir, "--size", "1MiB", "--rounds", "2", "--json", &json_file];
     let text = succeeded(&options);
@@ -115,17 +115,18 @@ fn rows(json: &Path) -> serde_json::Value {
 
 #[test]
 fn training_bench_runs_over_http_and_shm_and_reuses_data() {
-    let place = TestDirectory::new();
+    let temp_dir = TestDirectory::new();
     let rdma = format!("127.0.0.1:{}", free_ports(1));
-    let up = TestCluster::start(&place, 1, &["--nodes", "3", "--timeout-scale", "2", "--rdma", &rdma]);
-    let (dir, json) = (up.dir.display().to_string(), place.path().join("rows.json"));
+    let up = TestCluster::start(&temp_dir, 1, &["--nodes", "3", "--timeout-scale", "2", "--rdma", &rdma]);
+    let (dir, json) = (up.dir.display().to_string(), temp_dir.path().join("rows.json"));
     let json_file = json.display().to_string();
     // Some images share stripes, others do not; the shards are read by several ranges, and a checkpoint's last part is a short one.
     let data = ["--images", "150", "--image-size", "80KiB", "--shard-size", "9MiB", "--seed", "7"];
-    let course = ["--epochs", "2", "--workers", "3", "--batch", "16", "--step", "1ms", "--json", &json_file];
+    let training =
+        ["--epochs", "2", "--workers", "3", "--batch", "16", "--step", "1ms", "--json", &json_file];
     let checkpoint = ["--ranks", "2", "--checkpoint", "12MiB", "--part", "5MiB"];
     let tenants = ["--tenants", "2", "--seconds", "1"];
-    let options = [&data[..], &course, &checkpoint].concat();
+    let options = [&data[..], &training, &checkpoint].concat();
     let text = succeeded(&[&["train", "--data", &dir][..], &options, &tenants].concat());
     let found = rows(&json);
     assert_eq!(found["stored_objects"], 151, "150 images and a shard: {text}");
@@ -160,7 +161,7 @@ fn training_bench_runs_over_http_and_shm_and_reuses_data() {
     let Credentials { access_key, secret_key } = &up.credentials;
     let at = ["train", "--endpoint", &up.endpoints[0], "--access-key", access_key, "--secret-key"];
     let few = ["--ranks", "0", "--tenants", "0"];
-    succeeded(&[&at[..], &[secret_key], &data, &course, &few].concat());
+    succeeded(&[&at[..], &[secret_key], &data, &training, &few].concat());
     let found = rows(&json);
     assert_eq!((&found["stored_objects"], found["rows"].as_array().map(Vec::len)), (&0.into(), Some(2)));
     let rejected = bench(&[&at[..], &["wrong"], &data, &few].concat()).1;

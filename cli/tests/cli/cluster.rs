@@ -41,11 +41,11 @@ fn exit_status_reports_error_when_log_is_unwritable() {
 
 #[test]
 fn data_survives_restart() {
-    let place = TestDirectory::new();
+    let temp_dir = TestDirectory::new();
     let objects: Vec<(String, Pattern)> = [0, 1, 3904, 3905, 100_000, 10 << 20, (10 << 20) + 1, 25 << 20]
         .map(|len| (format!("object-{len}"), Pattern::new(len, len)))
         .to_vec();
-    let up = TestCluster::start(&place, 1, &[]);
+    let up = TestCluster::start(&temp_dir, 1, &[]);
     block_on(async {
         let client = up.client(0, "kept");
         client.create_bucket().await.expect("bucket");
@@ -65,8 +65,8 @@ fn data_survives_restart() {
     std::fs::set_permissions(&replica, Permissions::from_mode(0o755)).expect("it is ours");
     // Whoever starts it was given the keys before the secret one was rotated.
     let older = [("TENFOUR_ACCESS_KEY", &*keys.access_key), ("TENFOUR_SECRET_KEY", "an-older-secret")];
-    let up = TestCluster::try_start(&place, 1, &[], &older).expect("it starts");
-    let output_text = std::fs::read_to_string(place.path().join("up.log")).expect("its log");
+    let up = TestCluster::try_start(&temp_dir, 1, &[], &older).expect("it starts");
+    let output_text = std::fs::read_to_string(temp_dir.path().join("up.log")).expect("its log");
     assert!(output_text.contains("TENFOUR_SECRET_KEY is out of date"), "{output_text}");
     assert_eq!(open_to_others(&up.dir), "");
     assert_eq!(up.credentials.secret_key, keys.secret_key);
@@ -85,8 +85,8 @@ fn data_survives_restart() {
 
 #[test]
 fn two_gateways_read_each_others_writes_at_once() {
-    let place = TestDirectory::new();
-    let up = TestCluster::start(&place, 2, &[]);
+    let temp_dir = TestDirectory::new();
+    let up = TestCluster::start(&temp_dir, 2, &[]);
     block_on(async {
         let clients = [up.client(0, "shared"), up.client(1, "shared")];
         clients[0].create_bucket().await.expect("bucket");
@@ -108,8 +108,8 @@ fn two_gateways_read_each_others_writes_at_once() {
 #[test]
 fn unmodified_s3_clients() {
     let (Some(python), Some(aws)) = (python_tool("python"), python_tool("aws")) else { return };
-    let place = TestDirectory::new();
-    let up = TestCluster::start(&place, 1, &[]);
+    let temp_dir = TestDirectory::new();
+    let up = TestCluster::start(&temp_dir, 1, &[]);
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../gateway/tests/s3_clients.py");
     let keys = &up.credentials;
     let endpoint = &up.endpoints[0];
@@ -120,18 +120,18 @@ fn unmodified_s3_clients() {
         .expect("boto3");
     succeeded(&checked);
 
-    let files = place.path().join("files");
+    let files = temp_dir.path().join("files");
     std::fs::create_dir_all(files.join("deep")).expect("folder");
     for number in 0..60u64 {
         let name = if number % 2 == 0 { format!("{number}.bin") } else { format!("deep/{number}.bin") };
         std::fs::write(files.join(name), Pattern::new(number, number * 997).to_bytes()).expect("file");
     }
-    std::fs::write(place.path().join("large"), Pattern::new(9, 30 << 20).to_bytes()).expect("file");
+    std::fs::write(temp_dir.path().join("large"), Pattern::new(9, 30 << 20).to_bytes()).expect("file");
     let s3 = |arguments: &[&str]| {
         let output = Command::new(&aws)
             .args(["--endpoint-url", endpoint, "--region", "us-east-1", "--cli-read-timeout", "20", "s3"])
             .args(arguments)
-            .current_dir(place.path())
+            .current_dir(temp_dir.path())
             .env("AWS_ACCESS_KEY_ID", &keys.access_key)
             .env("AWS_SECRET_ACCESS_KEY", &keys.secret_key)
             // A second attempt would hide an answer that the client did not understand.
@@ -151,14 +151,16 @@ fn unmodified_s3_clients() {
     succeeded(&checked);
     s3(&["cp", "large", "s3://work/large"]);
     s3(&["cp", "s3://work/large", "back"]);
-    assert!(std::fs::read(place.path().join("back")).expect("back") == Pattern::new(9, 30 << 20).to_bytes());
+    assert!(
+        std::fs::read(temp_dir.path().join("back")).expect("back") == Pattern::new(9, 30 << 20).to_bytes()
+    );
     s3(&["sync", "files", "s3://work/files"]);
     assert_eq!(s3(&["ls", "--recursive", "s3://work/files/"]).lines().count(), 60);
     s3(&["sync", "s3://work/files", "again"]);
     succeeded(
         &Command::new("diff")
             .args(["-r", "files", "again"])
-            .current_dir(place.path())
+            .current_dir(temp_dir.path())
             .output()
             .expect("diff"),
     );
@@ -170,43 +172,45 @@ fn unmodified_s3_clients() {
 #[test]
 fn client_trusting_the_certificate_is_served_over_tls() {
     let (Some(python), Some(aws)) = (python_tool("python"), python_tool("aws")) else { return };
-    let place = TestDirectory::new();
+    let temp_dir = TestDirectory::new();
     let manual = include_str!("../../../docs/operations/deploying.md");
     let command = manual.split("```sh\n").find_map(|text| text.strip_prefix("openssl req -x509"));
     let command = command.and_then(|text| text.split_once("\ntenfour up")).expect("the manual's command").0;
     let mut shell = Command::new("sh");
-    shell.args(["-c", &format!("openssl req -x509{command}")]).current_dir(place.path());
+    shell.args(["-c", &format!("openssl req -x509{command}")]).current_dir(temp_dir.path());
     succeeded(&shell.output().expect("openssl"));
     let [certificate, key] =
-        ["cert.pem", "key.pem"].map(|name| place.path().join(name).display().to_string());
+        ["cert.pem", "key.pem"].map(|name| temp_dir.path().join(name).display().to_string());
     let up = TestCluster::start(
-        &place,
+        &temp_dir,
         1,
         &["--nodes", "3", "--tls-certificate", &certificate, "--tls-key", &key],
     );
     let endpoint = up.endpoints[0].replace("http://", "https://");
-    std::fs::write(place.path().join("sent"), Pattern::new(1, 20 << 20).to_bytes()).expect("file");
+    std::fs::write(temp_dir.path().join("sent"), Pattern::new(1, 20 << 20).to_bytes()).expect("file");
     for arguments in
         [["mb", "s3://work", ""], ["cp", "sent", "s3://work/key"], ["cp", "s3://work/key", "back"]]
     {
         let output = Command::new(&aws)
             .args(["--endpoint-url", &endpoint, "--region", "us-east-1", "--ca-bundle", &certificate, "s3"])
             .args(arguments.iter().filter(|argument| !argument.is_empty()))
-            .current_dir(place.path())
+            .current_dir(temp_dir.path())
             .env("AWS_ACCESS_KEY_ID", &up.credentials.access_key)
             .env("AWS_SECRET_ACCESS_KEY", &up.credentials.secret_key)
             .output()
             .expect("aws");
         succeeded(&output);
     }
-    assert!(std::fs::read(place.path().join("back")).expect("back") == Pattern::new(1, 20 << 20).to_bytes());
+    assert!(
+        std::fs::read(temp_dir.path().join("back")).expect("back") == Pattern::new(1, 20 << 20).to_bytes()
+    );
     // It speaks TLS by rustls, which takes no authority's certificate for a server's.
     let read = "import obstore, sys; from obstore.store import S3Store; from pathlib import Path; \
                 options = {'root_certificate': Path('cert.pem').read_bytes()}; \
                 store = S3Store('work', endpoint=sys.argv[1], region='us-east-1', client_options=options); \
                 assert bytes(obstore.get(store, 'key').bytes()) == Path('sent').read_bytes()";
     let mut reading = Command::new(python);
-    reading.args(["-c", read, &endpoint]).current_dir(place.path());
+    reading.args(["-c", read, &endpoint]).current_dir(temp_dir.path());
     reading.env("AWS_ACCESS_KEY_ID", &up.credentials.access_key);
     reading.env("AWS_SECRET_ACCESS_KEY", &up.credentials.secret_key);
     succeeded(&reading.output().expect("obstore"));
@@ -222,14 +226,14 @@ fn client_trusting_the_certificate_is_served_over_tls() {
 
 #[test]
 fn a_second_cluster_in_the_same_dir_or_on_the_same_port_is_rejected() {
-    let place = TestDirectory::new();
-    let up = TestCluster::start(&place, 1, &["--nodes", "3"]);
-    let Err(rejected) = TestCluster::try_start(&place, 1, &[], &[]) else {
+    let temp_dir = TestDirectory::new();
+    let up = TestCluster::start(&temp_dir, 1, &["--nodes", "3"]);
+    let Err(rejected) = TestCluster::try_start(&temp_dir, 1, &[], &[]) else {
         panic!("two clusters in one folder")
     };
     assert!(rejected.contains("is already running in"), "{rejected}");
     let port = up.endpoints[0].trim_start_matches("http://");
-    let other = place.path().join("other");
+    let other = temp_dir.path().join("other");
     let output =
         Command::new(program()).args(["up", "--s3", port, "--data"]).arg(&other).output().expect("up");
     let output_text = String::from_utf8_lossy(&output.stderr);
@@ -245,22 +249,24 @@ fn a_second_cluster_in_the_same_dir_or_on_the_same_port_is_rejected() {
     up.stop();
     let output = Command::new(program())
         .args(["up", "--nodes", "5", "--data"])
-        .arg(place.path().join("data"))
+        .arg(temp_dir.path().join("data"))
         .output()
         .expect("up");
     let output_text = String::from_utf8_lossy(&output.stderr);
     assert!(!output.status.success() && output_text.contains("3 nodes"), "{output_text}");
     let others = [("TENFOUR_ACCESS_KEY", "another"), ("TENFOUR_SECRET_KEY", "another-secret")];
-    let Err(rejected) = TestCluster::try_start(&place, 1, &[], &others) else { panic!("another root user") };
+    let Err(rejected) = TestCluster::try_start(&temp_dir, 1, &[], &others) else {
+        panic!("another root user")
+    };
     assert!(rejected.contains("root access key differs"), "{rejected}");
 }
 
 #[test]
 fn processes_raise_open_file_limit_to_hard_limit() {
-    let place = TestDirectory::new();
+    let temp_dir = TestDirectory::new();
     let original_limit = getrlimit(Resource::Nofile);
     setrlimit(Resource::Nofile, Rlimit { current: Some(1000), ..original_limit }).expect("a lower limit");
-    let up = TestCluster::start(&place, 1, &["--nodes", "3"]);
+    let up = TestCluster::start(&temp_dir, 1, &["--nodes", "3"]);
     setrlimit(Resource::Nofile, original_limit).expect("the usual limit");
     for pid in ["meta", "node", "gateway"].into_iter().flat_map(|role| up.pids(role)) {
         let limits = std::fs::read_to_string(format!("/proc/{pid}/limits")).expect("its limits");
@@ -272,9 +278,9 @@ fn processes_raise_open_file_limit_to_hard_limit() {
 
 #[test]
 fn objects_deleted_during_verify_are_not_reported_as_damage() {
-    let place = TestDirectory::new();
+    let temp_dir = TestDirectory::new();
     // A backup would keep what is deleted.
-    let up = TestCluster::start(&place, 1, &["--nodes", "3", "--metadata-backup-every", "0"]);
+    let up = TestCluster::start(&temp_dir, 1, &["--nodes", "3", "--metadata-backup-every", "0"]);
     let section = cluster_section_of(&up.dir).expect("its plan");
     let client = up.client(0, "verified");
     let check = with_internal_gateway(&section, Fabric::Auto, async |gateway| {
@@ -297,8 +303,8 @@ fn objects_deleted_during_verify_are_not_reported_as_damage() {
 
 #[test]
 fn interrupted_command_releases_its_lease() {
-    let place = TestDirectory::new();
-    let up = TestCluster::start(&place, 1, &["--nodes", "3"]);
+    let temp_dir = TestDirectory::new();
+    let up = TestCluster::start(&temp_dir, 1, &["--nodes", "3"]);
     let section = cluster_section_of(&up.dir).expect("its plan");
     let interrupted = with_internal_gateway(&section, Fabric::Auto, async |_| {
         signal(&[std::process::id()], "-INT");
@@ -315,8 +321,8 @@ fn interrupted_command_releases_its_lease() {
 
 #[test]
 fn status_exits_silently_on_broken_pipe() {
-    let place = TestDirectory::new();
-    let up = TestCluster::start(&place, 1, &["--nodes", "3"]);
+    let temp_dir = TestDirectory::new();
+    let up = TestCluster::start(&temp_dir, 1, &["--nodes", "3"]);
     let (reader, writer) = std::io::pipe().expect("a pipe");
     drop(reader);
     let output_text = Command::new(program()).args(["status", "--data"]).arg(&up.dir).stdout(writer).output();
@@ -327,8 +333,8 @@ fn status_exits_silently_on_broken_pipe() {
 
 #[test]
 fn exporter_reports_cluster_state() {
-    let place = TestDirectory::new();
-    let up = TestCluster::start(&place, 1, &["--nodes", "3"]);
+    let temp_dir = TestDirectory::new();
+    let up = TestCluster::start(&temp_dir, 1, &["--nodes", "3"]);
     let client = up.client(0, "measured");
     block_on(async {
         client.create_bucket().await.expect("bucket");
@@ -374,8 +380,8 @@ fn check(nodes: &str, cluster_args: &[&str]) -> (Option<i32>, String) {
 
 #[test]
 fn check_exit_status_reflects_tolerance() {
-    let place = TestDirectory::new();
-    let up = TestCluster::start(&place, 1, &["--nodes", "7"]);
+    let temp_dir = TestDirectory::new();
+    let up = TestCluster::start(&temp_dir, 1, &["--nodes", "7"]);
     let dir = up.dir.to_str().expect("a plain name").to_owned();
     let started = Instant::now();
     let wait_for = |nodes, code, text: &str| {
@@ -387,10 +393,12 @@ fn check_exit_status_reflects_tolerance() {
     wait_for("2", 0, "OK: 2 more nodes and 1 metadata replicas may be lost");
     wait_for("3", 1, "FAILED: only 2 more nodes may be lost, but 3 are required");
     up.stop();
-    let (config, hurried) = (Path::new(&dir).join("meta-1/config.toml"), place.path().join("hurried.toml"));
+    let (config, fast_config) =
+        (Path::new(&dir).join("meta-1/config.toml"), temp_dir.path().join("hurried.toml"));
     let text = std::fs::read_to_string(config).expect("its configuration");
-    std::fs::write(&hurried, text.replace("timeout_scale = 1.0", "timeout_scale = 0.1")).expect("written");
-    let (code, output_text) = check("0", &["--config", hurried.to_str().expect("a plain name")]);
+    std::fs::write(&fast_config, text.replace("timeout_scale = 1.0", "timeout_scale = 0.1"))
+        .expect("written");
+    let (code, output_text) = check("0", &["--config", fast_config.to_str().expect("a plain name")]);
     assert_eq!(code, Some(1));
     // Of a majority, or of any: a busy machine may find both limits passed.
     assert!(output_text.starts_with("FAILED: no "), "{output_text}");
@@ -398,8 +406,8 @@ fn check_exit_status_reflects_tolerance() {
 
 #[test]
 fn users_own_their_buckets() {
-    let place = TestDirectory::new();
-    let up = TestCluster::start(&place, 2, &["--nodes", "3"]);
+    let temp_dir = TestDirectory::new();
+    let up = TestCluster::start(&temp_dir, 2, &["--nodes", "3"]);
     let admin = |arguments: &[&str]| {
         let output = Command::new(program())
             .arg("admin")

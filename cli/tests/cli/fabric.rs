@@ -28,10 +28,11 @@ fn status(up: &TestCluster) -> serde_json::Value {
 /// `auto` is shared memory on one machine; the same cluster serves over TCP when that is named, and then never otherwise.
 #[test]
 fn transport_used_is_reported() {
-    let place = TestDirectory::new();
+    let temp_dir = TestDirectory::new();
     for (fabric, unused_transport) in [("auto", "tcp"), ("tcp", "shm")] {
         let carried = if fabric == "auto" { "shm" } else { fabric };
-        let up = TestCluster::start(&place, 1, &["--nodes", "3", "--fabric", fabric, "--timeout-scale", "2"]);
+        let up =
+            TestCluster::start(&temp_dir, 1, &["--nodes", "3", "--fabric", fabric, "--timeout-scale", "2"]);
         store(&up, "object");
         assert_eq!(transport_of(&up, "object"), format!("http; fabric={carried}"));
         let counters = &status(&up)["gateways"];
@@ -48,9 +49,9 @@ fn transport_used_is_reported() {
 
 #[test]
 fn unavailable_fabric_is_reported_before_startup() {
-    let place = TestDirectory::new();
+    let temp_dir = TestDirectory::new();
     let up = |arguments: &[&str]| {
-        let data = place.path().join("never");
+        let data = temp_dir.path().join("never");
         let output =
             Command::new(program()).args(["up", "--data"]).arg(&data).args(arguments).output().expect("up");
         assert!(!output.status.success() && !data.exists(), "{arguments:?}");
@@ -70,7 +71,7 @@ fn unavailable_fabric_is_reported_before_startup() {
 fn plaintext_is_absent_from_network_disks_logs_and_memory() {
     let Some(python) = python_tool("python") else { return };
     // One cluster at a time.
-    let _place = TestDirectory::new();
+    let _temp_dir = TestDirectory::new();
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/plain_text.py");
     let mut command = Command::new("unshare");
     command.args(["--net", "sh", "-c", "ip link set lo up && exec \"$0\" \"$@\""]).arg(python);

@@ -169,7 +169,7 @@ async fn read(client: &S3, key: &str, old: Option<&Pattern>, new: &Pattern) -> R
         Err(ClientError::Status { status, .. }) if old.is_none() && status == 404 => return Ok(false),
         found => found.map_err(|error| error.to_string())?,
     };
-    let holds = |requested: &Pattern| requested.len() == bytes.len() as u64 && requested.matches(0, &bytes);
+    let holds = |pattern: &Pattern| pattern.len() == bytes.len() as u64 && pattern.matches(0, &bytes);
     match (holds(new), old.is_some_and(holds)) {
         (true, _) => Ok(true),
         (false, true) => Ok(false),

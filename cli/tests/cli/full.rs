@@ -70,12 +70,12 @@ fn run_command(up: &TestCluster, arguments: &[&str]) -> String {
 
 #[test]
 fn full_cluster_of_unequal_disks_survives_any_two_node_losses() {
-    let place = TestDirectory::new();
-    let launcher = place.path().join("launcher");
+    let temp_dir = TestDirectory::new();
+    let launcher = temp_dir.path().join("launcher");
     std::fs::write(&launcher, LAUNCHER).expect("a script");
     std::fs::set_permissions(&launcher, Permissions::from_mode(0o700)).expect("it is ours");
     let launcher = launcher.to_str().expect("a plain name");
-    let up = TestCluster::try_start(&place, 1, &["--cache", "0"], &[("TENFOUR_LAUNCHER", launcher)])
+    let up = TestCluster::try_start(&temp_dir, 1, &["--cache", "0"], &[("TENFOUR_LAUNCHER", launcher)])
         .expect("it starts");
     let client = up.client(0, "brim");
     let started = Instant::now();

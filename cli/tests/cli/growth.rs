@@ -96,9 +96,9 @@ async fn compare(client: &S3) {
 
 #[test]
 fn three_nodes_become_fifteen_one_is_drained_and_one_replaced_under_load() {
-    let place = TestDirectory::new();
+    let temp_dir = TestDirectory::new();
     // A backup keeps what is replaced after it, which would be moved too.
-    let up = TestCluster::start(&place, 1, &["--nodes", "3", "--metadata-backup-every", "0"]);
+    let up = TestCluster::start(&temp_dir, 1, &["--nodes", "3", "--metadata-backup-every", "0"]);
     let client = up.client(0, "growth");
     block_on(async {
         client.create_bucket().await.expect("bucket");
@@ -159,8 +159,8 @@ fn three_nodes_become_fifteen_one_is_drained_and_one_replaced_under_load() {
 
 #[test]
 fn remotely_removed_node_is_not_restarted() {
-    let place = TestDirectory::new();
-    let up = TestCluster::start(&place, 1, &["--nodes", "3"]);
+    let temp_dir = TestDirectory::new();
+    let up = TestCluster::start(&temp_dir, 1, &["--nodes", "3"]);
     admin(&up, &["add", "--hold"]);
     let mut remove = Command::new(program());
     remove.args(["admin", "node", "remove", "4", "--config"]).arg(up.dir.join("gateway-1/config.toml"));
@@ -172,7 +172,7 @@ fn remotely_removed_node_is_not_restarted() {
     let reason = String::from_utf8_lossy(&node.stderr);
     assert!(node.status.code() == Some(77) && reason.contains("was removed from the cluster"), "{reason}");
     up.stop();
-    let up = TestCluster::start(&place, 1, &[]);
+    let up = TestCluster::start(&temp_dir, 1, &[]);
     let plan: Plan = config::read(&up.dir.join("cluster.toml")).expect("its plan");
     assert_eq!(plan.node_numbers(), [1, 2, 3]);
     assert_eq!(up.pids("node").len(), 3);
@@ -180,8 +180,8 @@ fn remotely_removed_node_is_not_restarted() {
 
 #[test]
 fn a_metadata_replica_moves_to_another_machine() {
-    let place = TestDirectory::new();
-    let up = TestCluster::start(&place, 1, &["--nodes", "1"]);
+    let temp_dir = TestDirectory::new();
+    let up = TestCluster::start(&temp_dir, 1, &["--nodes", "1"]);
     let client = up.client(0, "moved");
     let (key, pattern) = objects().nth(2).expect("an object");
     block_on(async {
@@ -196,9 +196,9 @@ fn a_metadata_replica_moves_to_another_machine() {
     assert!(rejected.contains("start it there first"), "{rejected}");
 
     let mut file: MetaFile = config::read(&up.dir.join("meta-2/config.toml")).expect("a replica's file");
-    (file.id, file.listen, file.folder) = (9, listen.into(), place.path().join("meta-9"));
+    (file.id, file.listen, file.folder) = (9, listen.into(), temp_dir.path().join("meta-9"));
     file.peers.insert("9".to_owned(), listen.into());
-    let config_file = place.path().join("meta-9.toml");
+    let config_file = temp_dir.path().join("meta-9.toml");
     config::write_private(&config_file, &file).expect("the new replica's file");
     let mut new = Command::new(program());
     // Its log is on a disk that is full.

@@ -66,8 +66,8 @@ fn wait_until(
 
 #[test]
 fn wiped_node_is_repaired_and_four_more_can_fail() {
-    let place = TestDirectory::new();
-    let up = TestCluster::start(&place, 1, &[]);
+    let temp_dir = TestDirectory::new();
+    let up = TestCluster::start(&temp_dir, 1, &[]);
     let client = up.client(0, "healed");
     block_on(async {
         client.create_bucket().await.expect("bucket");
@@ -104,8 +104,8 @@ fn wiped_node_is_repaired_and_four_more_can_fail() {
 
 #[test]
 fn cluster_starts_despite_damaged_target_and_failing_node() {
-    let place = TestDirectory::new();
-    let up = TestCluster::start(&place, 1, &[]);
+    let temp_dir = TestDirectory::new();
+    let up = TestCluster::start(&temp_dir, 1, &[]);
     let (body, node) = (Pattern::new(5, 3 << 20), up.dir.join("node-05"));
     block_on(async {
         let client = up.client(0, "damaged");
@@ -114,13 +114,13 @@ fn cluster_starts_despite_damaged_target_and_failing_node() {
     });
     up.stop();
     std::fs::write(node.join("target/superblock"), [0; 8192]).expect("damaged");
-    let launcher = place.path().join("launcher");
+    let launcher = temp_dir.path().join("launcher");
     let script = "#!/bin/sh\nname=$1; shift\n[ $name = node-06 ] && exit 7\nexec \"$@\"\n";
     std::fs::write(&launcher, script).expect("a script");
     std::fs::set_permissions(&launcher, Permissions::from_mode(0o700)).expect("it is ours");
     let launcher = launcher.to_str().expect("a plain name");
-    let up = TestCluster::try_start(&place, 1, &[], &[("TENFOUR_LAUNCHER", launcher)]).expect("it starts");
-    let log_text = std::fs::read_to_string(place.path().join("up.log")).expect("its log");
+    let up = TestCluster::try_start(&temp_dir, 1, &[], &[("TENFOUR_LAUNCHER", launcher)]).expect("it starts");
+    let log_text = std::fs::read_to_string(temp_dir.path().join("up.log")).expect("its log");
     assert!(log_text.contains("without one of its nodes: node-06"), "{log_text}");
     wait_until(&up, "node-05 serves, and what was left is kept", |status| {
         status["nodes"][4]["state"] == "up" && node.join("target.lost/superblock").exists()
@@ -134,8 +134,8 @@ fn cluster_starts_despite_damaged_target_and_failing_node() {
 
 #[test]
 fn out_node_idles_until_returned_to_service() {
-    let place = TestDirectory::new();
-    let up = TestCluster::start(&place, 1, &[]);
+    let temp_dir = TestDirectory::new();
+    let up = TestCluster::start(&temp_dir, 1, &[]);
     let client = up.client(0, "outside");
     let (body, pid) = (Pattern::new(1, 3 << 20), up.node_pids(&[7]));
     let log_contains = |what| {
@@ -168,10 +168,10 @@ fn out_node_idles_until_returned_to_service() {
 
 #[test]
 fn node_handles_missing_unmounted_and_renumbered_disks() {
-    let place = TestDirectory::new();
-    let up = TestCluster::start(&place, 1, &["--nodes", "1"]);
+    let temp_dir = TestDirectory::new();
+    let up = TestCluster::start(&temp_dir, 1, &["--nodes", "1"]);
     let [config_file, log, mounted, elsewhere, unmounted] =
-        ["node.toml", "node.log", "disk-21", "elsewhere", "disk-22"].map(|name| place.path().join(name));
+        ["node.toml", "node.log", "disk-21", "elsewhere", "disk-22"].map(|name| temp_dir.path().join(name));
     let mut file: NodeFile = config::read(&up.dir.join("node-01/config.toml")).expect("a node's file");
     (file.id, file.listen) = (2, vec![format!("127.0.0.1:{}", free_ports(1))]);
     file.targets = vec![target(21, &mounted, 128 << 20), target(22, &unmounted, 1 << 60)];
@@ -206,7 +206,7 @@ fn node_handles_missing_unmounted_and_renumbered_disks() {
     let before = std::mem::replace(&mut file.listen, moved.clone());
     end(start(&file, READY_LINE).0);
 
-    let new = place.path().join("disk-31");
+    let new = temp_dir.path().join("disk-31");
     (file.targets, file.listen) = (vec![target(31, &new, 128 << 20)], before);
     let (mut copied, _) = start(&file, "id = 2 is already in use");
     assert!(!copied.0.wait().expect("it ends").success() && !new.exists());
@@ -229,10 +229,10 @@ fn node_is_up_while_slow_disk_is_still_opening() {
         eprintln!("SKIPPED: strace is missing");
         return;
     }
-    let place = TestDirectory::new();
-    let up = TestCluster::start(&place, 1, &["--nodes", "1"]);
+    let temp_dir = TestDirectory::new();
+    let up = TestCluster::start(&temp_dir, 1, &["--nodes", "1"]);
     let [config_file, log, open, slow] =
-        ["node.toml", "node.log", "disk-21", "disk-22"].map(|name| place.path().join(name));
+        ["node.toml", "node.log", "disk-21", "disk-22"].map(|name| temp_dir.path().join(name));
     let mut file: NodeFile = config::read(&up.dir.join("node-01/config.toml")).expect("a node's file");
     (file.id, file.listen) = (2, vec![format!("127.0.0.1:{}", free_ports(1))]);
     file.targets = vec![target(21, &open, 128 << 20), target(22, &slow, 128 << 20)];
@@ -287,8 +287,8 @@ fn wait_for(log: &Path, what: &str) -> String {
 
 #[test]
 fn wiped_replica_rejoins_and_another_can_fail() {
-    let place = TestDirectory::new();
-    let up = TestCluster::start(&place, 1, &[]);
+    let temp_dir = TestDirectory::new();
+    let up = TestCluster::start(&temp_dir, 1, &[]);
     let client = up.client(0, "metadata");
     let body = Pattern::new(3, 70_000);
     block_on(async {
@@ -341,8 +341,8 @@ fn corrupt(dir: &Path) -> usize {
 #[test]
 fn bit_rot_is_repaired_on_read_at_old_and_new_levels() {
     for level in [VERIFY_AT_READER.0 - 1, Level::NEWEST.0] {
-        let place = TestDirectory::new();
-        let up = TestCluster::start(&place, 1, &["--level", &level.to_string()]);
+        let temp_dir = TestDirectory::new();
+        let up = TestCluster::start(&temp_dir, 1, &["--level", &level.to_string()]);
         let (client, body) = (up.client(0, "rotten"), Pattern::new(1, 35 << 20));
         block_on(async {
             client.create_bucket().await.expect("bucket");
@@ -362,8 +362,8 @@ fn bit_rot_is_repaired_on_read_at_old_and_new_levels() {
 
 #[test]
 fn scrub_finds_and_repairs_bit_rot_on_four_nodes() {
-    let place = TestDirectory::new();
-    let up = TestCluster::start(&place, 1, &[]);
+    let temp_dir = TestDirectory::new();
+    let up = TestCluster::start(&temp_dir, 1, &[]);
     let client = up.client(0, "scrubbed");
     block_on(async {
         client.create_bucket().await.expect("bucket");

@@ -92,12 +92,12 @@ fn stop(mut process: Process) {
 }
 
 fn cluster() -> HostFiles {
-    let place = HostFiles { dir: TestDirectory::new(), ports: free_ports(3) };
+    let files = HostFiles { dir: TestDirectory::new(), ports: free_ports(3) };
     let (root, meta, node, gateway) =
-        (place.dir.path().display(), place.ports, place.ports + 1, place.ports + 2);
-    place.write("nsswitch", "hosts: files\n");
-    place.write("key", &"5e".repeat(32));
-    place.write("credentials", "access_key = 'names-root'\nsecret_key = 'names-secret-key'\n");
+        (files.dir.path().display(), files.ports, files.ports + 1, files.ports + 2);
+    files.write("nsswitch", "hosts: files\n");
+    files.write("key", &"5e".repeat(32));
+    files.write("credentials", "access_key = 'names-root'\nsecret_key = 'names-secret-key'\n");
     let common = format!(
         "[cluster]\nid = '000000000000000000000000000000f1'\nkey_file = '{root}/key'\nmetadata = ['Meta-1.localhost:{meta}']\n"
     );
@@ -108,10 +108,10 @@ fn cluster() -> HostFiles {
     let storage = format!(
         "id = 1\nlisten = ['node-1.localhost:{node}']\n[[target]]\nid = 1\nfolder = '{root}/target'\ncapacity = '512MiB'\n{common}"
     );
-    place.write("meta", &replica);
-    place.write("node", &storage);
-    place.write("gateway", &format!("listen = 'localhost:{gateway}'\ncache = 0\ndrain = 0\n{common}"));
-    place
+    files.write("meta", &replica);
+    files.write("node", &storage);
+    files.write("gateway", &format!("listen = 'localhost:{gateway}'\ncache = 0\ndrain = 0\n{common}"));
+    files
 }
 
 #[test]
@@ -121,31 +121,31 @@ fn host_names_are_awaited_and_resolved_again_after_move() {
         eprintln!("SKIPPED: only root can mount a file");
         return;
     }
-    let place = cluster();
-    place.write_hosts("");
-    let config = place.path("meta").display().to_string();
-    let early = place.command(&["meta", "--config", &config]).output().expect("it runs");
+    let files = cluster();
+    files.write_hosts("");
+    let config = files.path("meta").display().to_string();
+    let early = files.command(&["meta", "--config", &config]).output().expect("it runs");
     let stderr = String::from_utf8_lossy(&early.stderr);
     assert!(stderr.contains("listen: failed to resolve the host name \"meta-1.localhost\""), "{stderr}");
-    let (node, gateway) = (place.start("node"), place.start("gateway"));
+    let (node, gateway) = (files.start("node"), files.start("gateway"));
     for role in ["node", "gateway"] {
-        place.wait_for("why it waits", || {
-            place.log(role).contains("failed to resolve the host name \"meta-1.localhost\"")
+        files.wait_for("why it waits", || {
+            files.log(role).contains("failed to resolve the host name \"meta-1.localhost\"")
         });
     }
-    assert!(place.readiness().starts_with("HTTP/1.1 503"), "{}", place.readiness());
+    assert!(files.readiness().starts_with("HTTP/1.1 503"), "{}", files.readiness());
 
-    place.write_hosts("127.0.0.1 meta-1.localhost node-1.localhost\n");
-    let meta = place.start("meta");
-    place.wait_until_ready("meta");
-    place.wait_until_ready("node");
-    let config = place.path("node").display().to_string();
+    files.write_hosts("127.0.0.1 meta-1.localhost node-1.localhost\n");
+    let meta = files.start("meta");
+    files.wait_until_ready("meta");
+    files.wait_until_ready("node");
+    let config = files.path("node").display().to_string();
     let groups_created =
-        place.command(&["admin", "lay-groups", "--config", &config]).output().expect("it runs");
+        files.command(&["admin", "lay-groups", "--config", &config]).output().expect("it runs");
     assert!(groups_created.status.success(), "{groups_created:?}");
-    place.wait_for("it is ready", || place.readiness().starts_with("HTTP/1.1 200"));
+    files.wait_for("it is ready", || files.readiness().starts_with("HTTP/1.1 200"));
     let client = S3::new(
-        &format!("http://127.0.0.1:{}", place.ports + 2),
+        &format!("http://127.0.0.1:{}", files.ports + 2),
         "us-east-1",
         "names",
         "names-root",
@@ -158,15 +158,15 @@ fn host_names_are_awaited_and_resolved_again_after_move() {
     });
 
     stop(node);
-    place.write_hosts("127.0.0.1 meta-1.localhost\n127.0.0.2 node-1.localhost\n");
-    let node = place.start("node");
-    place.wait_until_ready("node");
+    files.write_hosts("127.0.0.1 meta-1.localhost\n127.0.0.2 node-1.localhost\n");
+    let node = files.start("node");
+    files.wait_until_ready("node");
     block_on(eventually(async || client.get_compare("object", &object).await));
 
     stop(meta);
-    place.write_hosts("127.0.0.3 meta-1.localhost\n127.0.0.2 node-1.localhost\n");
-    let meta = place.start("meta");
-    place.wait_until_ready("meta");
+    files.write_hosts("127.0.0.3 meta-1.localhost\n127.0.0.2 node-1.localhost\n");
+    let meta = files.start("meta");
+    files.wait_until_ready("meta");
     block_on(async {
         eventually(async || client.put("after", object).await).await;
         eventually(async || client.get_compare("after", &object).await).await;

@@ -48,16 +48,16 @@ struct Hosts(TestDirectory);
 
 impl Hosts {
     fn new() -> Self {
-        let place = Self(TestDirectory::new());
+        let hosts = Self(TestDirectory::new());
         for host in ["meta-1", "meta-2", "meta-3", "store"] {
-            let etc = place.etc(host);
+            let etc = hosts.etc(host);
             fs::create_dir(&etc).expect("its folder");
             let write = |name: &str, text: &str| fs::write(etc.join(name), text).expect("a file");
             write("cluster.toml", &FILE.replace("ETC", &etc.display().to_string()));
             write("cluster.key", &"5e".repeat(32));
             write("credentials", "access_key = 'join-root'\nsecret_key = 'join-secret-key'\n");
         }
-        place
+        hosts
     }
 
     fn etc(&self, host: &str) -> PathBuf {
@@ -108,10 +108,10 @@ impl Hosts {
     /// Waits until the host of node and gateway has noted exactly these addresses.
     fn wait_for_cached_replicas(&self, last: &[u32]) {
         let cache_file = self.etc("store").join("metadata-replicas");
-        let requested: BTreeSet<String> = last.iter().map(|last| format!("127.78.0.{last}:9101")).collect();
+        let expected: BTreeSet<String> = last.iter().map(|last| format!("127.78.0.{last}:9101")).collect();
         let cached = || fs::read_to_string(&cache_file).unwrap_or_default();
         wait_until(
-            || cached().lines().skip(1).map(str::to_owned).collect::<BTreeSet<_>>() == requested,
+            || cached().lines().skip(1).map(str::to_owned).collect::<BTreeSet<_>>() == expected,
             &cache_file,
         );
     }

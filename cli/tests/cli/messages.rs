@@ -18,8 +18,8 @@ fn run_expecting_failure(arguments: &[&str]) -> String {
 
 #[test]
 fn io_errors_name_the_path() {
-    let place = tempfile::tempdir().expect("a temporary folder");
-    let path = |name: &str| place.path().join(name).display().to_string();
+    let temp_dir = tempfile::tempdir().expect("a temporary folder");
+    let path = |name: &str| temp_dir.path().join(name).display().to_string();
     let (key, file) = (path("cluster.key"), path("a-file"));
     std::fs::write(&key, "5e".repeat(32)).expect("the key");
     std::fs::write(&file, "").expect("a file");
@@ -77,13 +77,13 @@ fn stderr_with_journal(log: &Path, journal: &str) -> String {
 
 #[test]
 fn only_journal_output_has_priority_prefix() {
-    let place = tempfile::tempdir().expect("a temporary folder");
-    let log = place.path().join("log");
-    let is = File::create(&log).and_then(|log| log.metadata()).expect("the log");
-    let stderr = stderr_with_journal(&log, &format!("{}:{}", is.dev(), is.ino()));
+    let temp_dir = tempfile::tempdir().expect("a temporary folder");
+    let log = temp_dir.path().join("log");
+    let stat = File::create(&log).and_then(|log| log.metadata()).expect("the log");
+    let stderr = stderr_with_journal(&log, &format!("{}:{}", stat.dev(), stat.ino()));
     assert!(stderr.starts_with("<3>tenfour: failed to read /no/such/file"), "{stderr}");
     // A child inherits the variable, and its standard error is elsewhere.
-    let stderr = stderr_with_journal(&log, &format!("{}:{}", is.dev(), is.ino() + 1));
+    let stderr = stderr_with_journal(&log, &format!("{}:{}", stat.dev(), stat.ino() + 1));
     assert!(stderr.starts_with("tenfour: failed to read /no/such/file"), "{stderr}");
 }
 
@@ -106,8 +106,8 @@ fn broken_pipe_gives_conventional_exit_status() {
 
 #[test]
 fn doctor_fails_on_fatal_findings() {
-    let place = tempfile::tempdir().expect("a temporary folder");
-    let (host, config) = (place.path().join("host"), place.path().join("node.toml"));
+    let temp_dir = tempfile::tempdir().expect("a temporary folder");
+    let (host, config) = (temp_dir.path().join("host"), temp_dir.path().join("node.toml"));
     std::fs::create_dir_all(host.join("etc")).expect("a folder that stands for a host");
     let mounts = host.join("proc/self/mountinfo");
     std::fs::create_dir_all(mounts.parent().expect("its folder")).expect("a folder");

@@ -40,8 +40,8 @@ fn slow_disk_is_reported_within_a_minute() {
         eprintln!("SKIPPED: strace is missing");
         return;
     }
-    let place = TestDirectory::new();
-    let up = TestCluster::start(&place, 1, &[]);
+    let temp_dir = TestDirectory::new();
+    let up = TestCluster::start(&temp_dir, 1, &[]);
     let client = up.client(0, "slow");
     block_on(client.create_bucket()).expect("bucket");
     let mut strace = Command::new("strace");
@@ -141,8 +141,8 @@ fn referenced_metrics() -> BTreeSet<String> {
 
 #[test]
 fn dashboard_metrics_are_exported_and_put_trace_names_disks() {
-    let place = TestDirectory::new();
-    let up = TestCluster::start(&place, 1, &[]);
+    let temp_dir = TestDirectory::new();
+    let up = TestCluster::start(&temp_dir, 1, &[]);
     let (endpoint, traces) = collector();
     let mut file: GatewayFile =
         config::read(&up.dir.join("gateway-1/config.toml")).expect("a gateway's file");
@@ -151,7 +151,7 @@ fn dashboard_metrics_are_exported_and_put_trace_names_disks() {
     (file.name, file.counters, file.listen) = (Some("another".to_owned()), None, listen.into());
     (file.metrics, file.metrics_buckets, file.log_format) = (Some(metrics.into()), 10, Some(LogFormat::Json));
     file.tracing = Some(TracingSection { endpoint, sample: 1.0 });
-    let [path, log] = ["another.toml", "another.log"].map(|name| place.path().join(name));
+    let [path, log] = ["another.toml", "another.log"].map(|name| temp_dir.path().join(name));
     config::write_private(&path, &file).expect("its file");
     let mut command = Command::new(program());
     command.arg("gateway").arg("--config").arg(&path).stdin(Stdio::null()).stdout(Stdio::null());
@@ -226,7 +226,7 @@ fn dashboard_metrics_are_exported_and_put_trace_names_disks() {
     });
 
     // One file for whoever is to help.
-    let archive = place.path().join("support.tar.gz");
+    let archive = temp_dir.path().join("support.tar.gz");
     let output = tenfour(&up, &["support", "--output", archive.to_str().expect("text")]);
     let contents = String::from_utf8(output.stderr).expect("text");
     for member in

@@ -35,10 +35,10 @@ fn wait_until_ready(dir: &Path, host: &str, role: &str) {
 
 #[test]
 fn three_hosts_run_from_one_config_file() {
-    let place = TestDirectory::new();
-    let dir = place.path().join("etc");
+    let temp_dir = TestDirectory::new();
+    let dir = temp_dir.path().join("etc");
     let shown = dir.display().to_string();
-    let disks = format!("{}/disk-{{1...2}}", place.path().display());
+    let disks = format!("{}/disk-{{1...2}}", temp_dir.path().display());
     let hosts = ["--hosts", "storage-{1...3}", "--disks", &disks, "--capacity", "256MiB", "--gateways", "1"];
     let made = run(&[&["config", "new", &shown][..], &hosts].concat());
     assert!(made.status.success(), "{made:?}");
@@ -49,7 +49,7 @@ fn three_hosts_run_from_one_config_file() {
     text = text.replace("/etc/tenfour", &shown);
     for number in 1..=3 {
         let host = format!("name = \"storage-{number}\"\n");
-        let host_dir = format!("{}/host-{number}", place.path().display());
+        let host_dir = format!("{}/host-{number}", temp_dir.path().display());
         let address = format!("{host}address = \"127.77.0.{number}\"\n");
         assert!(text.contains(&host));
         text = text.replace(&host, &address);
@@ -104,11 +104,11 @@ fn three_hosts_run_from_one_config_file() {
 
 #[test]
 fn config_new_warns_only_of_losses_that_are_not_survived() {
-    let place = tempfile::tempdir().expect("a temporary folder");
+    let temp_dir = tempfile::tempdir().expect("a temporary folder");
     for (hosts, replicas, expected) in
         [(4, "3", [false, false]), (4, "1", [false, true]), (2, "2", [true, true])]
     {
-        let dir = place.path().join(format!("{hosts}-{replicas}")).display().to_string();
+        let dir = temp_dir.path().join(format!("{hosts}-{replicas}")).display().to_string();
         let hosts = format!("storage-{{1...{hosts}}}");
         let options =
             ["--hosts", &hosts, "--replicas", replicas, "--disks", "/mnt/disk-1", "--capacity", "1GiB"];

@@ -53,12 +53,12 @@ async fn put(client: &S3, key: &str, bytes: u64) -> bool {
 
 #[test]
 fn many_clients_fill_a_bucket_to_its_quota_and_no_further() {
-    let place = TestDirectory::new();
-    let up = TestCluster::start(&place, 2, &["--nodes", "1"]);
+    let temp_dir = TestDirectory::new();
+    let up = TestCluster::start(&temp_dir, 2, &["--nodes", "1"]);
     let clients = [0, 1].map(|gateway| up.client(gateway, "full"));
     let user = admin_ok(&up, &["user", "add", "ann", "--access-key", "ann-key-1234"]);
     let secret = user.lines().find_map(|line| line.trim().strip_prefix("secret key")).expect("a key").trim();
-    let of_user = |bucket: &str| {
+    let user_client = |bucket: &str| {
         S3::new(&up.endpoints[0], "us-east-1", bucket, "ann-key-1234", secret).expect("a client")
     };
     block_on(async {
@@ -99,7 +99,7 @@ fn many_clients_fill_a_bucket_to_its_quota_and_no_further() {
         // Of a user, over all its buckets.
         let limits = ["quota", "set", "--user", "ann-key-1234", "--buckets", "2", "--bytes", "1MiB"];
         admin_ok(&up, &limits);
-        let [first, second, third] = ["ann-1", "ann-2", "ann-3"].map(of_user);
+        let [first, second, third] = ["ann-1", "ann-2", "ann-3"].map(user_client);
         first.create_bucket().await.expect("a bucket");
         second.create_bucket().await.expect("another");
         let rejected = third.create_bucket().await.expect_err("too many").to_string();
@@ -127,12 +127,12 @@ fn released() -> Usage {
 #[test]
 fn first_release_data_is_counted() {
     let Some(python) = python_tool("python") else { return };
-    let place = TestDirectory::new();
+    let temp_dir = TestDirectory::new();
     let store = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released/store.tar.xz");
     let mut unpack = Command::new(python);
-    unpack.args(["-m", "tarfile", "--extract"]).arg(store).arg(place.path().join("data"));
+    unpack.args(["-m", "tarfile", "--extract"]).arg(store).arg(temp_dir.path().join("data"));
     assert!(unpack.status().expect("python").success());
-    let up = TestCluster::start(&place, 1, &[]);
+    let up = TestCluster::start(&temp_dir, 1, &[]);
     // It may have been raised already, where a start takes long.
     let (succeeded, reason) = admin(&up, &["usage"]);
     assert!(succeeded || reason.contains("this requires level 3"), "{reason}");
@@ -154,8 +154,8 @@ fn first_release_data_is_counted() {
 #[test]
 fn any_access_key_names_its_user_and_names_are_printable() {
     let Some(aws) = python_tool("aws") else { return };
-    let place = TestDirectory::new();
-    let up = TestCluster::start(&place, 1, &["--nodes", "1"]);
+    let temp_dir = TestDirectory::new();
+    let up = TestCluster::start(&temp_dir, 1, &["--nodes", "1"]);
     for name in ["ann\x1b[31m", "ann\nbob", " "] {
         let (succeeded, reason) = admin(&up, &["user", "add", name]);
         assert!(!succeeded && !reason.contains('\x1b'), "{reason}");

@@ -9,7 +9,7 @@ use std::process::Command;
 
 fn passes(mut command: Command) {
     // One cluster at a time.
-    let _place = TestDirectory::new();
+    let _temp_dir = TestDirectory::new();
     succeeds(command.env("TENFOUR", program()));
 }
 
@@ -51,11 +51,11 @@ fn released_scripts_keep_working() {
 #[test]
 fn store_of_be64bb09_opens_intact() {
     let Some(python) = python_tool("python") else { return };
-    let place = TestDirectory::new();
-    let data = place.path().join("data");
+    let temp_dir = TestDirectory::new();
+    let data = temp_dir.path().join("data");
     std::fs::create_dir(&data).expect("the data directory");
     succeeds(Command::new("tar").arg("-xf").arg(released("be64bb09/store.tar.xz")).arg("-C").arg(&data));
-    let up = TestCluster::start(&place, 1, &["--sse-c-without-tls"]);
+    let up = TestCluster::start(&temp_dir, 1, &["--sse-c-without-tls"]);
     succeeds(
         Command::new(python)
             .args([&released("be64bb09/data.py"), "check"])

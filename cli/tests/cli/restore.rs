@@ -219,8 +219,8 @@ fn used_nodes_reject_reinitialised_metadata_and_emptied_ones_bootstrap() {
     };
     let markers = ["config.toml.founded", "data.founded"].map(|name| dir.join("meta-1").join(name));
     let has_markers = || markers.iter().all(|marker| marker.exists());
-    let has_met = || dir.join("node-01/target/metadata").exists();
-    wait_until("a cluster, and a node that knows it", &|| has_markers() && has_met());
+    let node_knows_metadata = || dir.join("node-01/target/metadata").exists();
+    wait_until("a cluster, and a node that knows it", &|| has_markers() && node_knows_metadata());
     let remove_metadata = || {
         for replica in 1..=3 {
             fs::remove_dir_all(dir.join(format!("meta-{replica}/data"))).expect("removed");

@@ -163,8 +163,8 @@ fn a_metadata_group_moves_to_another_replica_while_its_leaders_are_killed() {
     });
     assert!(objects > 20, "{objects}");
     check(&up.client(1, "moved"), objects);
-    let (is_whole, verified) = tenfour(&up, &["admin", "verify"]);
-    assert!(is_whole, "{verified}");
+    let (is_intact, verified) = tenfour(&up, &["admin", "verify"]);
+    assert!(is_intact, "{verified}");
     up.stop();
 }
 
@@ -211,7 +211,7 @@ fn a_metadata_group_splits_while_its_leaders_are_killed() {
     assert!(objects > 20, "{objects}");
 
     check(&up.client(1, "split"), objects);
-    let (is_whole, verified) = tenfour(&up, &["admin", "verify"]);
-    assert!(is_whole, "{verified}");
+    let (is_intact, verified) = tenfour(&up, &["admin", "verify"]);
+    assert!(is_intact, "{verified}");
     up.stop();
 }

@@ -19,7 +19,7 @@ use tenfour_placement::NodeState;
 use tenfour_types::{GroupId, Level, NodeId};
 
 /// The level of release d270f17.
-const RELEASED: Level = Level(2);
+const RELEASE_LEVEL: Level = Level(2);
 /// A process is back within this after it was asked to end.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(60);
 /// What a client does by itself: tries again, for so long.
@@ -73,9 +73,9 @@ async fn restart(up: &TestCluster, metadata: &Metadata, names: &[String], level:
         let file = up.dir.join(name).join("config.toml");
         let text = std::fs::read_to_string(&file).expect("its configuration");
         let plain: Vec<&str> = text.lines().filter(|line| !line.starts_with("level = ")).collect();
-        let held = level.map_or(String::new(), |level| format!("[cluster]\nlevel = {level}"));
+        let pinned = level.map_or(String::new(), |level| format!("[cluster]\nlevel = {level}"));
         let text =
-            if held.is_empty() { plain.join("\n") } else { plain.join("\n").replace("[cluster]", &held) };
+            if pinned.is_empty() { plain.join("\n") } else { plain.join("\n").replace("[cluster]", &pinned) };
         std::fs::write(&file, text).expect("its configuration");
     }
     restart_unchanged(up, metadata, names).await;
@@ -89,7 +89,7 @@ async fn restart_unchanged(up: &TestCluster, metadata: &Metadata, names: &[Strin
     let started = Instant::now();
     for name in names {
         while up.pids_of(name).first().is_none_or(|pid| before.contains(pid))
-            || !serves(metadata, name, started).await
+            || !is_serving(metadata, name, started).await
         {
             assert!(started.elapsed() < RESTART_TIMEOUT, "{name} is not back: {}", up.log(name));
             tokio::time::sleep(Duration::from_millis(50)).await;
@@ -98,7 +98,7 @@ async fn restart_unchanged(up: &TestCluster, metadata: &Metadata, names: &[Strin
 }
 
 /// Whether a process has been heard since; gateways are not waited for, since clients go to another one.
-async fn serves(metadata: &Metadata, name: &str, since: Instant) -> bool {
+async fn is_serving(metadata: &Metadata, name: &str, since: Instant) -> bool {
     match name.split_once('-') {
         Some(("node", number)) => match metadata.cluster_query(ClusterQuery::Status).await {
             Ok(ClusterResponse::Status(status)) => {
@@ -169,8 +169,8 @@ async fn assert_stripe_index_is_built(metadata: &Metadata) {
 /// Whose nodes speak no newer level can say neither how fast shards move nor what pace was set.
 #[test]
 fn status_works_at_first_level_while_shards_move() {
-    let place = TestDirectory::new();
-    let up = TestCluster::start(&place, 1, &["--nodes", "5", "--level", "1"]);
+    let test_dir = TestDirectory::new();
+    let up = TestCluster::start(&test_dir, 1, &["--nodes", "5", "--level", "1"]);
     // So that what begins to move does not arrive.
     signal(&up.pids("node"), "-STOP");
     block_on(async {
@@ -187,8 +187,8 @@ fn status_works_at_first_level_while_shards_move() {
 /// A cluster that was held at the first level is raised past the second, and has what that brought.
 #[test]
 fn cluster_is_raised_from_first_to_newest_level() {
-    let place = TestDirectory::new();
-    let up = TestCluster::start(&place, 1, &["--nodes", "1", "--level", "1"]);
+    let test_dir = TestDirectory::new();
+    let up = TestCluster::start(&test_dir, 1, &["--nodes", "1", "--level", "1"]);
     block_on(async {
         let client = up.client(0, "old");
         client.create_bucket().await.expect("bucket");
@@ -206,8 +206,8 @@ fn cluster_is_raised_from_first_to_newest_level() {
 
 #[test]
 fn rolling_upgrade_and_rollback_fail_no_requests() {
-    let place = TestDirectory::new();
-    let up = TestCluster::start(&place, 2, &["--level", &RELEASED.to_string()]);
+    let test_dir = TestDirectory::new();
+    let up = TestCluster::start(&test_dir, 2, &["--level", &RELEASE_LEVEL.to_string()]);
     let nodes =
         |numbers: std::ops::RangeInclusive<u32>| numbers.map(|number| format!("node-{number:02}")).collect();
     block_on(async {
@@ -215,7 +215,7 @@ fn rolling_upgrade_and_rollback_fail_no_requests() {
         client.create_bucket().await.expect("bucket");
         client.put("before", Pattern::new(1, 100_000)).await.expect("a PUT");
         let metadata = connect(&cluster_section_of(&up.dir).expect("its plan")).await.expect("metadata");
-        assert_eq!(metadata.level(), RELEASED);
+        assert_eq!(metadata.level(), RELEASE_LEVEL);
         let load = Load::start(vec![up.client(0, "upgraded"), up.client(1, "upgraded")]);
         let started = Instant::now();
         let to = |names: Vec<String>, level| {
@@ -227,8 +227,8 @@ fn rolling_upgrade_and_rollback_fail_no_requests() {
         let (raised, reason) = admin_level(&up, &["--raise"]);
         assert!(!raised && reason.contains("the cluster stays at level 2"), "{reason}");
         // Back, as if something were wrong with the new version.
-        to(vec!["meta-1".to_owned()], Some(RELEASED)).await;
-        to(nodes(1..=1), Some(RELEASED)).await;
+        to(vec!["meta-1".to_owned()], Some(RELEASE_LEVEL)).await;
+        to(nodes(1..=1), Some(RELEASE_LEVEL)).await;
         for meta in 1..=3 {
             to(vec![format!("meta-{meta}")], None).await;
         }
@@ -281,9 +281,9 @@ fn rolling_upgrade_and_rollback_fail_no_requests() {
 #[test]
 fn rolling_upgrade_from_be64bb09_and_back_keeps_serving() {
     let Some(release) = installed_tool("released/be64bb09/tenfour") else { return };
-    let place = TestDirectory::new();
+    let test_dir = TestDirectory::new();
     // The launcher runs this build for the processes that have a marker file, and the release for the others.
-    let (launcher, markers) = (place.path().join("launcher"), place.path().join("upgraded"));
+    let (launcher, markers) = (test_dir.path().join("launcher"), test_dir.path().join("upgraded"));
     std::fs::create_dir(&markers).expect("a directory");
     let script = format!(
         "#!/bin/sh\nprogram='{}'\n[ -e '{}'/\"$1\" ] && program=$2\nshift 2\nexec \"$program\" \"$@\"\n",
@@ -293,8 +293,8 @@ fn rolling_upgrade_from_be64bb09_and_back_keeps_serving() {
     std::fs::write(&launcher, script).expect("the launcher");
     std::fs::set_permissions(&launcher, std::fs::Permissions::from_mode(0o755)).expect("the launcher");
     let variables = [("TENFOUR_LAUNCHER", launcher.to_str().expect("UTF-8"))];
-    let up =
-        TestCluster::try_start(&place, 2, &["--nodes", "5"], &variables).expect("a cluster of the release");
+    let up = TestCluster::try_start(&test_dir, 2, &["--nodes", "5"], &variables)
+        .expect("a cluster of the release");
     let names = |role: &str, count: u32, width: usize| -> Vec<String> {
         (1..=count).map(|number| format!("{role}-{number:0width$}")).collect()
     };

@@ -117,8 +117,8 @@ extern "C" fn tenfour_client_new(
 ) -> ViewPtr<ErrorView> {
     returned(|| {
         let client = client.required("client")?;
-        let made = Client::connect(options.read()?)?;
-        client.set(|| Handle::new(made));
+        let connected = Client::connect(options.read()?)?;
+        client.set(|| Handle::new(connected));
         Ok(())
     })
 }
@@ -156,8 +156,8 @@ extern "C" fn tenfour_buffer_new(
         let client = client.required("client")?;
         let _running = client.enter()?;
         let buffer = buffer.required("buffer")?;
-        let known = client.memory.allocate(size)?;
-        buffer.set(|| Handle::new(known));
+        let registered = client.memory.allocate(size)?;
+        buffer.set(|| Handle::new(registered));
         Ok(())
     })
 }
@@ -173,8 +173,8 @@ extern "C" fn tenfour_buffer_of(
         let client = client.required("client")?;
         let _running = client.enter()?;
         let buffer = buffer.required("buffer")?;
-        let known = client.memory.adopt(data.place(size)?)?;
-        buffer.set(|| Handle::new(known));
+        let registered = client.memory.adopt(data.place(size)?)?;
+        buffer.set(|| Handle::new(registered));
         Ok(())
     })
 }
@@ -190,8 +190,8 @@ extern "C" fn tenfour_buffer_of_device(
         let client = client.required("client")?;
         let _running = client.enter()?;
         let buffer = buffer.required("buffer")?;
-        let known = client.memory.adopt_device(data.place(size)?)?;
-        buffer.set(|| Handle::new(known));
+        let registered = client.memory.adopt_device(data.place(size)?)?;
+        buffer.set(|| Handle::new(registered));
         Ok(())
     })
 }

@@ -6,7 +6,7 @@ use tenfour_rdma::LeaseError;
 
 /// `tenfour_kind`
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Kind {
+pub enum ErrorKind {
     InvalidArgument = 1,
     InvalidRequest = 2,
     BufferTooSmall = 3,
@@ -27,7 +27,7 @@ pub enum Kind {
 /// Why a call failed.
 #[derive(Clone, Debug)]
 pub struct CallError {
-    pub kind: Kind,
+    pub kind: ErrorKind,
     pub text: String,
     pub code: Option<String>,
     pub is_retryable: bool,
@@ -36,13 +36,13 @@ pub struct CallError {
 }
 
 impl CallError {
-    fn new(kind: Kind, text: String) -> Self {
+    fn new(kind: ErrorKind, text: String) -> Self {
         Self { kind, text, code: None, is_retryable: false, outcome_unknown: false, needed: 0 }
     }
 
     /// The caller's own.
     pub fn argument(text: String) -> Self {
-        Self::new(Kind::InvalidArgument, text)
+        Self::new(ErrorKind::InvalidArgument, text)
     }
 
     /// The same: something is missing.
@@ -55,7 +55,7 @@ impl CallError {
         let text = format!(
             "the read needs {needed} bytes, but the buffer has {capacity}: pass a larger buffer, or request a range"
         );
-        Self { needed, ..Self::new(Kind::BufferTooSmall, text) }
+        Self { needed, ..Self::new(ErrorKind::BufferTooSmall, text) }
     }
 
     /// Before it had begun, or on its way, when it may have changed something.
@@ -66,13 +66,13 @@ impl CallError {
             }
             false => "the call was cancelled",
         };
-        Self { outcome_unknown, ..Self::new(Kind::Cancelled, text.to_owned()) }
+        Self { outcome_unknown, ..Self::new(ErrorKind::Cancelled, text.to_owned()) }
     }
 
     /// It panicked.
     pub fn bug() -> Self {
         let text = "internal error in the client library: this is a bug; see standard error for details";
-        Self::new(Kind::Bug, text.to_owned())
+        Self::new(ErrorKind::Bug, text.to_owned())
     }
 }
 
@@ -87,41 +87,41 @@ impl From<Error> for CallError {
     }
 }
 
-fn kind_of(error: &Error) -> Kind {
+fn kind_of(error: &Error) -> ErrorKind {
     match error {
         Error::Refused(rejection) => kind_of_code(&rejection.code),
         Error::Connect(_)
         | Error::Broken
         | Error::Http(ClientError::Unreachable(_) | ClientError::Connection(_) | ClientError::TimedOut) => {
-            Kind::Unreachable
+            ErrorKind::Unreachable
         }
-        Error::OutcomeUnknown => Kind::OutcomeUnknown,
-        Error::Corrupt => Kind::Corrupt,
-        Error::Memory(LeaseError::Overloaded) | Error::Grant(_) => Kind::Busy,
+        Error::OutcomeUnknown => ErrorKind::OutcomeUnknown,
+        Error::Corrupt => ErrorKind::Corrupt,
+        Error::Memory(LeaseError::Overloaded) | Error::Grant(_) => ErrorKind::Busy,
         Error::Memory(LeaseError::LargerThanPool { .. })
         | Error::Config(_)
         | Error::Buffer(_)
-        | Error::Http(ClientError::Endpoint(_)) => Kind::InvalidRequest,
-        Error::NotModified => Kind::NotModified,
-        Error::Untrusted(_) | Error::Http(_) => Kind::Protocol,
+        | Error::Http(ClientError::Endpoint(_)) => ErrorKind::InvalidRequest,
+        Error::NotModified => ErrorKind::NotModified,
+        Error::Untrusted(_) | Error::Http(_) => ErrorKind::Protocol,
     }
 }
 
 /// Of S3's codes.
-fn kind_of_code(code: &str) -> Kind {
+fn kind_of_code(code: &str) -> ErrorKind {
     match code {
-        "NoSuchKey" | "NoSuchVersion" | "NoSuchBucket" | "NoSuchUpload" | "NotFound" => Kind::NotFound,
+        "NoSuchKey" | "NoSuchVersion" | "NoSuchBucket" | "NoSuchUpload" | "NotFound" => ErrorKind::NotFound,
         "AccessDenied"
         | "InvalidAccessKeyId"
         | "SignatureDoesNotMatch"
         | "RequestTimeTooSkewed"
         | "AccountProblem"
-        | "ExpiredToken" => Kind::AccessDenied,
-        "PreconditionFailed" => Kind::PreconditionFailed,
-        "SlowDown" | "ServiceUnavailable" | "OperationAborted" | "RequestTimeout" => Kind::Busy,
-        "XAmzContentSHA256Mismatch" => Kind::Corrupt,
-        "InternalError" | "InsufficientStorage" => Kind::Server,
-        _ => Kind::InvalidRequest,
+        | "ExpiredToken" => ErrorKind::AccessDenied,
+        "PreconditionFailed" => ErrorKind::PreconditionFailed,
+        "SlowDown" | "ServiceUnavailable" | "OperationAborted" | "RequestTimeout" => ErrorKind::Busy,
+        "XAmzContentSHA256Mismatch" => ErrorKind::Corrupt,
+        "InternalError" | "InsufficientStorage" => ErrorKind::Server,
+        _ => ErrorKind::InvalidRequest,
     }
 }
 
@@ -147,21 +147,21 @@ mod tests {
         assert_eq!(count, ALL.len());
     }
 
-    const ALL: [Kind; 15] = [
-        Kind::InvalidArgument,
-        Kind::InvalidRequest,
-        Kind::BufferTooSmall,
-        Kind::NotFound,
-        Kind::AccessDenied,
-        Kind::PreconditionFailed,
-        Kind::NotModified,
-        Kind::Unreachable,
-        Kind::Busy,
-        Kind::OutcomeUnknown,
-        Kind::Corrupt,
-        Kind::Protocol,
-        Kind::Cancelled,
-        Kind::Server,
-        Kind::Bug,
+    const ALL: [ErrorKind; 15] = [
+        ErrorKind::InvalidArgument,
+        ErrorKind::InvalidRequest,
+        ErrorKind::BufferTooSmall,
+        ErrorKind::NotFound,
+        ErrorKind::AccessDenied,
+        ErrorKind::PreconditionFailed,
+        ErrorKind::NotModified,
+        ErrorKind::Unreachable,
+        ErrorKind::Busy,
+        ErrorKind::OutcomeUnknown,
+        ErrorKind::Corrupt,
+        ErrorKind::Protocol,
+        ErrorKind::Cancelled,
+        ErrorKind::Server,
+        ErrorKind::Bug,
     ];
 }

@@ -65,7 +65,7 @@ impl Drop for Pages {
 
 /// Memory as the SDK takes it.
 struct CallerMemory {
-    place: RawSlice,
+    slice: RawSlice,
     is_writable: bool,
     _pages: Option<Pages>,
     _freed_sender: watch::Sender<()>,
@@ -74,11 +74,11 @@ struct CallerMemory {
 // SAFETY: `tenfour.h` asks for memory that is there until the call is through or the buffer is freed, and both wait for the end of this.
 unsafe impl HostMemory for CallerMemory {
     fn start(&self) -> NonNull<u8> {
-        self.place.start
+        self.slice.start
     }
 
     fn bytes(&self) -> usize {
-        self.place.bytes
+        self.slice.bytes
     }
 
     fn is_writable(&self) -> bool {
@@ -89,11 +89,11 @@ unsafe impl HostMemory for CallerMemory {
 // SAFETY: as above; the driver is asked what lies there.
 unsafe impl CudaMemory for CallerMemory {
     fn address(&self) -> u64 {
-        self.place.start.addr().get() as u64
+        self.slice.start.addr().get() as u64
     }
 
     fn bytes(&self) -> usize {
-        self.place.bytes
+        self.slice.bytes
     }
 
     fn is_writable(&self) -> bool {
@@ -167,9 +167,9 @@ impl Borrowed {
     }
 }
 
-fn address_range(place: RawSlice) -> AddressRange {
-    let first = place.start.addr().get();
-    (first, first + place.bytes)
+fn address_range(slice: RawSlice) -> AddressRange {
+    let first = slice.start.addr().get();
+    (first, first + slice.bytes)
 }
 
 impl Memory {
@@ -195,14 +195,14 @@ impl Memory {
         self.registered.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn describe(&self, place: RawSlice, is_writable: bool, pages: Option<Pages>) -> (Region, Freed) {
+    fn describe(&self, slice: RawSlice, is_writable: bool, pages: Option<Pages>) -> (Region, Freed) {
         let (end, freed) = watch::channel(());
-        let described = CallerMemory { place, is_writable, _pages: pages, _freed_sender: end };
+        let described = CallerMemory { slice, is_writable, _pages: pages, _freed_sender: end };
         (Region::Host(self.sdk.adopt(described)), freed)
     }
 
-    fn lend(&self, place: RawSlice, is_writable: bool) -> (Region, Range<usize>, Borrowed) {
-        let (first, end) = address_range(place);
+    fn lend(&self, slice: RawSlice, is_writable: bool) -> (Region, Range<usize>, Borrowed) {
+        let (first, end) = address_range(slice);
         let known = self.registered();
         let buffer = known.range(..=(first, usize::MAX)).next_back().filter(|(ends, _)| end <= ends.1);
         if let Some((ends, RegisteredRegion { region, .. })) = buffer {
@@ -212,16 +212,16 @@ impl Memory {
                 Region::Host(region) => Region::Host(region.holding(end)),
                 Region::Device(region) => Region::Device(region.holding(end)),
             };
-            return (region, offset..offset + place.bytes, borrowed);
+            return (region, offset..offset + slice.bytes, borrowed);
         }
         drop(known);
-        let (region, freed) = self.describe(place, is_writable, None);
-        (region, 0..place.bytes, Borrowed { freed, is_registered: false, released: ReleaseFlag::default() })
+        let (region, freed) = self.describe(slice, is_writable, None);
+        (region, 0..slice.bytes, Borrowed { freed, is_registered: false, released: ReleaseFlag::default() })
     }
 
     /// Memory to read into.
-    pub fn borrow_for_read(&self, place: RawSlice) -> Result<(ReadTarget, Borrowed), CallError> {
-        let (region, range, borrowed) = self.lend(place, true);
+    pub fn borrow_for_read(&self, slice: RawSlice) -> Result<(ReadTarget, Borrowed), CallError> {
+        let (region, range, borrowed) = self.lend(slice, true);
         let memory = match region {
             // SAFETY: the header asks that nobody touches it during the call. Who does gets bytes that are anything; no decision about memory is
             // made by them.
@@ -232,8 +232,8 @@ impl Memory {
     }
 
     /// Memory to send.
-    pub fn borrow_for_write(&self, place: RawSlice) -> Result<(WriteSource, Borrowed), CallError> {
-        let (region, range, borrowed) = self.lend(place, false);
+    pub fn borrow_for_write(&self, slice: RawSlice) -> Result<(WriteSource, Borrowed), CallError> {
+        let (region, range, borrowed) = self.lend(slice, false);
         let memory = match region {
             // SAFETY: as above.
             Region::Host(region) => unsafe { region.frozen(range) }.map(WriteSource::Host),
@@ -257,38 +257,38 @@ impl Memory {
     /// New memory, zeroed, that is used again.
     pub fn allocate(self: &Arc<Self>, bytes: usize) -> Result<RegisteredBuffer, CallError> {
         let pages = Pages::new(bytes)?;
-        let place = RawSlice { start: pages.start, bytes };
-        self.register(place, true, self.describe(place, true, Some(pages)))
+        let slice = RawSlice { start: pages.start, bytes };
+        self.register(slice, true, self.describe(slice, true, Some(pages)))
     }
 
     /// Memory of the caller that is used again.
-    pub fn adopt(self: &Arc<Self>, place: RawSlice) -> Result<RegisteredBuffer, CallError> {
-        self.register(place, false, self.describe(place, true, None))
+    pub fn adopt(self: &Arc<Self>, slice: RawSlice) -> Result<RegisteredBuffer, CallError> {
+        self.register(slice, false, self.describe(slice, true, None))
     }
 
     /// The same for memory of a GPU.
-    pub fn adopt_device(self: &Arc<Self>, place: RawSlice) -> Result<RegisteredBuffer, CallError> {
+    pub fn adopt_device(self: &Arc<Self>, slice: RawSlice) -> Result<RegisteredBuffer, CallError> {
         let (end, freed) = watch::channel(());
-        let described = CallerMemory { place, is_writable: true, _pages: None, _freed_sender: end };
+        let described = CallerMemory { slice, is_writable: true, _pages: None, _freed_sender: end };
         let region = self.sdk.adopt_device(described);
         let region = region.map_err(|error| CallError::argument(error.to_string()))?;
-        self.register(place, false, (Region::Device(region), freed))
+        self.register(slice, false, (Region::Device(region), freed))
     }
 
     fn register(
         self: &Arc<Self>,
-        place: RawSlice,
+        slice: RawSlice,
         is_owned: bool,
         (region, freed): (Region, Freed),
     ) -> Result<RegisteredBuffer, CallError> {
         let mut known = self.registered();
-        if known.contains_key(&address_range(place)) {
+        if known.contains_key(&address_range(slice)) {
             return Err(CallError::argument(
                 "this memory is already registered as a buffer of this client".to_owned(),
             ));
         }
-        known.insert(address_range(place), RegisteredRegion { region, freed });
-        Ok(RegisteredBuffer { memory: self.clone(), place, is_owned })
+        known.insert(address_range(slice), RegisteredRegion { region, freed });
+        Ok(RegisteredBuffer { memory: self.clone(), slice, is_owned })
     }
 }
 
@@ -300,14 +300,14 @@ async fn wait_until_freed(freed: &mut Freed) {
 /// A buffer that C holds (`tenfour_buffer`).
 pub struct RegisteredBuffer {
     memory: Arc<Memory>,
-    place: RawSlice,
+    slice: RawSlice,
     is_owned: bool,
 }
 
 impl RegisteredBuffer {
     /// Where it lies.
     pub fn place(&self) -> RawSlice {
-        self.place
+        self.slice
     }
 
     /// Whether it was made before a fork, by the parent.
@@ -318,7 +318,7 @@ impl RegisteredBuffer {
     /// Lets go of it. Memory of the caller is waited for.
     pub fn end(&self) {
         let Some(RegisteredRegion { region, freed }) =
-            self.memory.registered().remove(&address_range(self.place))
+            self.memory.registered().remove(&address_range(self.slice))
         else {
             return;
         };

@@ -56,9 +56,9 @@ async fn read_to_host(
         let buffer = client.sdk.buffer(capacity).await?;
         let (buffer, got) = client.sdk.get_object(bucket, key, buffer, options).await;
         if let (Ok(got), Some(buffer)) = (&got, buffer)
-            && let (Some(place), Some(bytes)) = (into.get_mut(..got.bytes), buffer.get(..got.bytes))
+            && let (Some(destination), Some(bytes)) = (into.get_mut(..got.bytes), buffer.get(..got.bytes))
         {
-            place.copy_from_slice(bytes);
+            destination.copy_from_slice(bytes);
         }
         got
     } else {

@@ -106,13 +106,13 @@ pub struct CListOptions {
 // SAFETY: as above.
 unsafe impl Options for CListOptions {}
 
-fn variable(name: &str) -> Option<String> {
+fn env_var(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|value| !value.is_empty())
 }
 
 fn key(explicit: Option<String>, name: &str, env_name: &str) -> Result<String, CallError> {
     explicit
-        .or_else(|| variable(env_name))
+        .or_else(|| env_var(env_name))
         .ok_or_else(|| CallError::argument(format!("{name} is required: pass it, or set {env_name}")))
 }
 
@@ -121,7 +121,7 @@ impl CClientOptions {
     pub fn config(self) -> Result<ClientConfig, CallError> {
         let explicit = self.access_key.optional("access_key")?;
         let token = self.session_token.optional("session_token")?;
-        let token = token.or_else(|| variable("AWS_SESSION_TOKEN").filter(|_| explicit.is_none()));
+        let token = token.or_else(|| env_var("AWS_SESSION_TOKEN").filter(|_| explicit.is_none()));
         let access_key = key(explicit, "access_key", "AWS_ACCESS_KEY_ID")?;
         let secret_key = key(self.secret_key.optional("secret_key")?, "secret_key", "AWS_SECRET_ACCESS_KEY")?;
         let mut config = ClientConfig { session_token: token, ..ClientConfig::new(&access_key, &secret_key) };
@@ -131,7 +131,7 @@ impl CClientOptions {
             self.endpoints.to_strings("endpoints")?.iter().map(endpoint).collect::<Result<_, _>>()?;
         config.fallback_http = self.http.optional("http")?;
         let region = self.region.optional("region")?;
-        let region = region.or_else(|| variable("AWS_REGION")).or_else(|| variable("AWS_DEFAULT_REGION"));
+        let region = region.or_else(|| env_var("AWS_REGION")).or_else(|| env_var("AWS_DEFAULT_REGION"));
         config.region = region.unwrap_or(config.region);
         match self.pool_bytes {
             0 => {}
@@ -142,13 +142,13 @@ impl CClientOptions {
                 )));
             }
         }
-        let or = |milliseconds: u32, default: Duration| match milliseconds {
+        let duration_or = |milliseconds: u32, default: Duration| match milliseconds {
             0 => default,
             ms => Duration::from_millis(ms.into()),
         };
-        config.connect_deadline = or(self.connect_timeout_ms, config.connect_deadline);
-        config.answer_deadline = or(self.answer_timeout_ms, config.answer_deadline);
-        config.retry.patience = or(self.patience_ms, config.retry.patience);
+        config.connect_deadline = duration_or(self.connect_timeout_ms, config.connect_deadline);
+        config.answer_deadline = duration_or(self.answer_timeout_ms, config.answer_deadline);
+        config.retry.patience = duration_or(self.patience_ms, config.retry.patience);
         config.retry.overwrite = self.overwrite != 0;
         if self.attempts > 0 {
             config.retry.attempts_max = self.attempts;

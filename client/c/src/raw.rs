@@ -273,8 +273,8 @@ mod tests {
     unsafe impl Options for SampleOptions {}
 
     fn read(struct_size: usize, second: usize) -> Result<(usize, usize), CallError> {
-        let two = SampleOptions { struct_size, first: 1, second };
-        In(&raw const two).read().map(|two| (two.first, two.second))
+        let options = SampleOptions { struct_size, first: 1, second };
+        In(&raw const options).read().map(|options| (options.first, options.second))
     }
 
     #[test]

@@ -98,7 +98,7 @@ impl View for ObjectView {
 }
 
 /// An object that was read, or looked at.
-pub fn object(object: &ObjectInfo, range: (u64, u64), carrier: &str) -> ViewPtr<ObjectView> {
+pub fn object(object: &ObjectInfo, range: (u64, u64), transport: &str) -> ViewPtr<ObjectView> {
     let mut strings = Texts::default();
     let header =
         |(name, value): &(String, String)| HeaderView { name: strings.add(name), value: strings.add(value) };
@@ -112,7 +112,7 @@ pub fn object(object: &ObjectInfo, range: (u64, u64), carrier: &str) -> ViewPtr<
         modified_ms: milliseconds(object.modified_ms),
         etag: strings.add(&object.etag.to_string()),
         version_id: strings.add_optional(object.version_id()),
-        transport: strings.add(carrier),
+        transport: strings.add(transport),
         headers: first_or_null(&headers),
         headers_count: headers.len(),
     };
@@ -120,7 +120,7 @@ pub fn object(object: &ObjectInfo, range: (u64, u64), carrier: &str) -> ViewPtr<
 }
 
 /// An object that was stored.
-pub fn stored(size: u64, etag: &str, version: Option<&str>, carrier: &str) -> ViewPtr<ObjectView> {
+pub fn stored(size: u64, etag: &str, version: Option<&str>, transport: &str) -> ViewPtr<ObjectView> {
     let mut strings = Texts::default();
     let view = ObjectView {
         size,
@@ -129,7 +129,7 @@ pub fn stored(size: u64, etag: &str, version: Option<&str>, carrier: &str) -> Vi
         modified_ms: 0,
         etag: strings.add(etag),
         version_id: strings.add_optional(version),
-        transport: strings.add(carrier),
+        transport: strings.add(transport),
         headers: std::ptr::null(),
         headers_count: 0,
     };

@@ -79,7 +79,7 @@ impl ClientCore {
         py: Python<'_>,
         config: ClientConfig,
         zero_copy_from: usize,
-        kept_bytes: usize,
+        cache_bytes: usize,
         part_bytes: usize,
     ) -> PyResult<Self> {
         let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
@@ -90,7 +90,7 @@ impl ClientCore {
             .build()?;
         let client = wait_on(py, runtime.handle(), || Client::connect(config))?
             .map_err(|error| errors::raise(py, &error))?;
-        let registrations = RegistrationCache::new(kept_bytes);
+        let registrations = RegistrationCache::new(cache_bytes);
         let weak = Arc::downgrade(&registrations);
         runtime.spawn(async move {
             while let Some(registrations) = weak.upgrade() {

@@ -141,9 +141,9 @@ impl NativeClient {
         let calls = self.calls(py)?;
         let bucket = &versioned_bucket(bucket, version);
         let etag = if_match.map(etag).transpose()?;
-        let requested = ReadRequest { bucket, key, start, stop, etag };
+        let request = ReadRequest { bucket, key, start, stop, etag };
         for attempt in READ_ATTEMPTS {
-            let (buffer, read) = calls.wait(py, || calls.read_first(&requested))?;
+            let (buffer, read) = calls.wait(py, || calls.read_first(&request))?;
             let first = buffer.get(..read.bytes()).unwrap_or_default();
             let end = stop.map_or(read.object.size, |stop| stop.min(read.object.size));
             let count = usize::try_from(end.saturating_sub(start)).unwrap_or(usize::MAX);
@@ -152,18 +152,17 @@ impl NativeClient {
             }
             let (bytes, memory) = PythonMemory::new_bytes(py, count)?;
             let region = calls.client.adopt(memory);
-            let raised = |error: Error| errors::raise(py, &error);
-            writable_slice(&region, 0..first.len()).map_err(raised)?.copy_from_slice(first);
+            let to_exception = |error: Error| errors::raise(py, &error);
+            writable_slice(&region, 0..first.len()).map_err(to_exception)?.copy_from_slice(first);
             let rest_from = start + first.len() as u64;
-            let rest =
-                ReadRequest { start: rest_from, stop: None, etag: Some(read.object.etag), ..requested };
+            let rest = ReadRequest { start: rest_from, stop: None, etag: Some(read.object.etag), ..request };
             let filled = calls.wait_for_result(py, || calls.fill(&rest, &region, first.len()..count));
             // A device takes its time to let go.
             py.detach(move || drop(region));
             match filled? {
                 Ok(_) => return Ok((bytes, info(ObjectRead { range: (start, end), ..read }))),
-                Err(error) if requested.is_replaced(&error, attempt) => {}
-                Err(error) => return Err(raised(error)),
+                Err(error) if request.is_replaced(&error, attempt) => {}
+                Err(error) => return Err(to_exception(error)),
             }
         }
         Err(errors::raise(py, &Error::Broken))
@@ -179,8 +178,8 @@ impl NativeClient {
     ) -> PyResult<(Py<PyBytes>, ObjectInfoTuple)> {
         let calls = self.calls(py)?;
         let bucket = &versioned_bucket(bucket, version);
-        let requested = ReadRequest { bucket, key, start: 0, stop: None, etag: None };
-        let (buffer, read) = calls.wait(py, || calls.read_first(&requested))?;
+        let request = ReadRequest { bucket, key, start: 0, stop: None, etag: None };
+        let (buffer, read) = calls.wait(py, || calls.read_first(&request))?;
         let first = buffer.get(..read.bytes()).unwrap_or_default();
         Ok((PyBytes::new(py, first).unbind(), info(read)))
     }
@@ -200,9 +199,9 @@ impl NativeClient {
     ) -> PyResult<(usize, ObjectInfoTuple)> {
         let calls = self.calls(py)?;
         let bucket = &versioned_bucket(bucket, version);
-        let requested = ReadRequest { bucket, key, start, stop, etag: if_match.map(etag).transpose()? };
-        let place = calls.resolve_memory(py, Memory::writable(buffer)?)?;
-        match calls.wait_or_disconnect(py, || calls.read_into(&requested, place))? {
+        let request = ReadRequest { bucket, key, start, stop, etag: if_match.map(etag).transpose()? };
+        let destination = calls.resolve_memory(py, Memory::writable(buffer)?)?;
+        match calls.wait_or_disconnect(py, || calls.read_into(&request, destination))? {
             Ok((count, read)) => Ok((count, info(read))),
             Err(Error::Refused(rejection)) if rejection.code == TOO_SMALL => {
                 Err(errors::exception(py, TOO_SMALL, &rejection.message, None, false))

@@ -125,23 +125,23 @@ impl PythonMemory {
         let count = ffi::Py_ssize_t::try_from(bytes)
             .map_err(|_| PyMemoryError::new_err(format!("failed to allocate {bytes} bytes")))?;
         // SAFETY: it makes a `bytes` object, or says why not.
-        let made = unsafe {
+        let object = unsafe {
             Bound::from_owned_ptr_or_err(py, ffi::PyBytes_FromStringAndSize(std::ptr::null(), count))?
         };
         // SAFETY: a live `bytes` object. That it may be written to as long as nobody else has seen it is Python's own rule
         // (PyBytes_FromStringAndSize).
-        let start = unsafe { ffi::PyBytes_AsString(made.as_ptr()) };
+        let start = unsafe { ffi::PyBytes_AsString(object.as_ptr()) };
         let memory = Self {
             start: NonNull::new(start.cast()).unwrap_or(NonNull::dangling()),
             bytes,
             is_writable: true,
-            _owner: Owner(Some(made.clone().unbind())),
+            _owner: Owner(Some(object.clone().unbind())),
         };
         py.detach(|| {
             // SAFETY: so many bytes begin there, which nobody else has seen.
             unsafe { memory.start().as_ptr().write_bytes(0, bytes) }
         });
-        Ok((made.cast_into::<PyBytes>()?.unbind(), memory))
+        Ok((object.cast_into::<PyBytes>()?.unbind(), memory))
     }
 }
 
@@ -149,12 +149,12 @@ impl Drop for Owner {
     fn drop(&mut self) {
         // SAFETY: it only looks whether Python knows this thread.
         let is_foreign_thread = unsafe { ffi::PyGILState_GetThisThreadState() }.is_null();
-        if let Ok(threads) = Handle::try_current()
+        if let Ok(runtime) = Handle::try_current()
             && is_foreign_thread
             && let Some(owner) = self.0.take()
         {
             // No Python to attach to: it has ended, and the object with it.
-            drop(threads.spawn_blocking(move || Python::try_attach(move |_| drop(owner))));
+            drop(runtime.spawn_blocking(move || Python::try_attach(move |_| drop(owner))));
         }
     }
 }

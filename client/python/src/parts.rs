@@ -74,13 +74,14 @@ impl<'a> Upload<'a> {
             Error::OutcomeUnknown => Error::Broken,
             error => error,
         })?;
-        let whole = CompleteOptions {
+        let complete_options = CompleteOptions {
             precondition: options.precondition.clone(),
             size: Some(body.len() as u64),
             ..CompleteOptions::default()
         };
         let id = self.id.get().ok_or(Error::Broken)?;
-        let (completed, version) = client.complete_version(bucket, key, id, &parts, &whole).await?;
+        let (completed, version) =
+            client.complete_version(bucket, key, id, &parts, &complete_options).await?;
         let checksums = completed.checksum.into_iter().collect();
         Ok((Stored { etag: completed.etag, checksums, served: completed.served }, version))
     }
@@ -94,18 +95,18 @@ impl<'a> Upload<'a> {
         let Self { client, bucket, key, .. } = *self;
         let id = client.create_upload(bucket, key, &options.headers, None).await?;
         let id = self.id.get_or_init(|| id);
-        let of_part = PutOptions { mode: options.mode, ..PutOptions::default() };
+        let part_options = PutOptions { mode: options.mode, ..PutOptions::default() };
         let mut parts = Vec::new();
-        for (number, begin) in (1..).zip((0..body.len()).step_by(part_bytes)) {
-            let range = begin..body.len().min(begin + part_bytes);
+        for (number, start) in (1..).zip((0..body.len()).step_by(part_bytes)) {
+            let range = start..body.len().min(start + part_bytes);
             let stored = match body {
                 Body::Host(bytes) => {
                     let part = bytes.slice(range).ok_or(Error::Broken)?;
-                    client.upload_part(bucket, key, id, number, &part, &of_part).await?
+                    client.upload_part(bucket, key, id, number, &part, &part_options).await?
                 }
                 Body::Device(region) => {
                     let part = region.slice(range).ok_or(Error::Broken)?;
-                    client.upload_part_from_device(bucket, key, id, number, &part, &of_part).await?
+                    client.upload_part_from_device(bucket, key, id, number, &part, &part_options).await?
                 }
             };
             parts.push(NamedPart { number, etag: stored.etag, checksum: None });

@@ -73,7 +73,7 @@ pub fn wait_on<T: Send, C: Future<Output = Result<T, Error>>>(
                 tokio::select! {
                     biased;
                     done = timeout(SIGNAL_POLL_INTERVAL, call.as_mut()) => Some(done),
-                    () = async { if let Some(requested) = &cancelled { requested.notified().await } else { pending().await } } => None,
+                    () = async { if let Some(cancellation) = &cancelled { cancellation.notified().await } else { pending().await } } => None,
                 }
             };
             match runtime_handle.block_on(step) {

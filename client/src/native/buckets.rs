@@ -123,7 +123,7 @@ impl Client {
     async fn list_buckets_over(&self, link: &Arc<Link>) -> Result<Vec<Bucket>, Failure> {
         let mut found = Vec::new();
         let all = ListOptions { most: u64::MAX, ..ListOptions::default() };
-        let take = &mut |event| {
+        let on_event = &mut |event| {
             let Event::Entries(entries) = event else { return None };
             let count = entries.len();
             found.extend(entries.into_iter().filter_map(|entry| match entry {
@@ -132,7 +132,7 @@ impl Client {
             }));
             Some(count)
         };
-        self.stream_over(link, &buckets::resource(""), &all, take).await?;
+        self.stream_over(link, &buckets::resource(""), &all, on_event).await?;
         Ok(found)
     }
 }

@@ -48,7 +48,7 @@ struct Shared {
 
 impl Shared {
     fn grantable(&self, pool: &Pool) -> Option<Grantable> {
-        let show = || {
+        let export = || {
             let memory = &self.memory;
             let dma_buf = memory.share().inspect_err(|error| log_copy_fallback(&error.to_string())).ok()?;
             Some(pool.adopt_device(DeviceMemory {
@@ -60,7 +60,7 @@ impl Shared {
                 owner: Box::new(memory.clone()),
             }))
         };
-        self.grantable.get_or_init(show).clone()
+        self.grantable.get_or_init(export).clone()
     }
 }
 
@@ -84,8 +84,8 @@ impl DeviceRegion {
 
     /// The same memory, which holds something: that is dropped when nobody works in this region or a part of it any more, whoever works in others
     /// of the same memory.
-    pub fn holding(&self, call: impl Send + Sync + 'static) -> Self {
-        Self { keepalive: Some(Arc::new(call)), ..self.clone() }
+    pub fn holding(&self, guard: impl Send + Sync + 'static) -> Self {
+        Self { keepalive: Some(Arc::new(guard)), ..self.clone() }
     }
 }
 
@@ -200,11 +200,11 @@ impl Client {
     async fn pull_from_device(
         &self,
         link: &Arc<Link>,
-        what: PutCall<'_>,
+        put: PutCall<'_>,
         from: &DeviceRegion,
         digest: &mut Option<[u8; 32]>,
     ) -> Result<Option<StoredVersion>, Failure> {
-        if what.options.mode == PutMode::Push {
+        if put.options.mode == PutMode::Push {
             return Ok(None);
         }
         let Some(grantable) = self.grantable(link, from).await? else { return Ok(None) };
@@ -212,16 +212,16 @@ impl Client {
             Some(digest) => digest,
             None => *digest.insert(self.digest(from, from.len()).await?),
         };
-        let mut keepalive = RequestGrants::default();
+        let mut grants = RequestGrants::default();
         for begin in from.range.clone().step_by(RANGE_BYTES_MAX) {
             let range = begin..from.range.end.min(begin + RANGE_BYTES_MAX);
             let granted = link.core.connection.grant_device_read(&grantable, range, GRANT_EXPIRES);
             let Some(granted) = optional_grant(granted)? else { return Ok(None) };
-            keepalive.on_device.push(granted);
+            grants.on_device.push(granted);
         }
-        let ranges = keepalive.on_device.iter().map(DeviceGrant::remote).collect();
-        let mut call = link.register_call(keepalive).await?;
-        call.send(what.request(from.len(), digest, TransferMode::Pull(ranges))).await?;
+        let ranges = grants.on_device.iter().map(DeviceGrant::remote).collect();
+        let mut call = link.register_call(grants).await?;
+        call.send(put.request(from.len(), digest, TransferMode::Pull(ranges))).await?;
         await_stored(self, link, &mut call, from.len()).await.map(Some)
     }
 
@@ -238,8 +238,8 @@ impl Client {
         {
             return Ok(got);
         }
-        let longest = CHUNK_BYTES.min(self.inner.domain.pool().capacity_bytes());
-        if into.len() <= longest {
+        let chunk_bytes = CHUNK_BYTES.min(self.inner.domain.pool().capacity_bytes());
+        if into.len() <= chunk_bytes {
             return self.get_copied(route, names, into, options).await;
         }
         let head = match route {
@@ -247,9 +247,9 @@ impl Client {
             Route::Http(http) => http.head(names.0, names.1, options).await?,
         };
         let version = PinnedVersion::from_head(head, into.len())?;
-        for chunk in version.chunks(longest) {
-            let place = into.slice(chunk.clone()).ok_or_else(unexpected)?;
-            let got = self.get_copied(route, names, &place, &version.options(&chunk)).await;
+        for chunk in version.chunks(chunk_bytes) {
+            let destination = into.slice(chunk.clone()).ok_or_else(unexpected)?;
+            let got = self.get_copied(route, names, &destination, &version.options(&chunk)).await;
             version.check(&chunk, got)?;
         }
         Ok(version.into_result())
@@ -268,8 +268,9 @@ impl Client {
         }
         let version = PinnedVersion::find(self, link, names, options, into.len()).await?;
         for chunk in version.chunks(RANGE_BYTES_MAX) {
-            let place = into.slice(chunk.clone()).ok_or_else(unexpected)?;
-            let got = self.get_granted(link, names, (grantable, &place), &version.options(&chunk)).await;
+            let destination = into.slice(chunk.clone()).ok_or_else(unexpected)?;
+            let got =
+                self.get_granted(link, names, (grantable, &destination), &version.options(&chunk)).await;
             let Some(got) = got.transpose() else { return Ok(None) };
             version.check(&chunk, got)?;
         }
@@ -286,8 +287,8 @@ impl Client {
         let granted = link.core.connection.grant_device_write(grantable, into.range.clone(), GRANT_EXPIRES);
         let Some(granted) = optional_grant(granted)? else { return Ok(None) };
         let operation = Operation::Get { read: options.into(), into: Some(granted.remote()) };
-        let keepalive = RequestGrants { on_device: vec![granted], ..RequestGrants::default() };
-        let mut call = link.register_call(keepalive).await?;
+        let grants = RequestGrants { on_device: vec![granted], ..RequestGrants::default() };
+        let mut call = link.register_call(grants).await?;
         call.send(object_request(bucket, key, operation)).await?;
         let reply = call.reply(self.response_timeout(into.len())).await;
         let reply = reply.map_err(|_| Failure::broken(false))?;
@@ -383,8 +384,8 @@ impl Client {
         call: impl FnOnce(&Shared, usize) -> Result<T, PointerError> + Send + 'static,
     ) -> Result<T, Failure> {
         let region = region.clone();
-        let resource = tokio::task::spawn_blocking(move || call(&region.shared, region.range.start));
-        match timeout(self.response_timeout(bytes).scaled(), resource).await {
+        let task = tokio::task::spawn_blocking(move || call(&region.shared, region.range.start));
+        match timeout(self.response_timeout(bytes).scaled(), task).await {
             Ok(Ok(response)) => response.map_err(|error| gpu_failure(&error)),
             Ok(Err(_)) | Err(_) => {
                 Err(Failure::not_applied(Error::Config("the GPU driver did not respond".to_owned())))

@@ -57,13 +57,13 @@ impl Client {
 
     /// What became of calls with memory of the caller.
     pub fn host_memory_counters(&self) -> HostMemoryCounters {
-        let of_fabric = self.inner.domain.pool().host_counters();
+        let fabric_counters = self.inner.domain.pool().host_counters();
         HostMemoryCounters {
-            zero_copy_transfers: of_fabric.device_transfers,
-            zero_copy_bytes: of_fabric.device_bytes,
+            zero_copy_transfers: fabric_counters.device_transfers,
+            zero_copy_bytes: fabric_counters.device_bytes,
             copied_bytes: self.inner.copied_bytes.load(Ordering::Relaxed),
-            registrations: of_fabric.registrations,
-            held_bytes: of_fabric.held_bytes,
+            registrations: fabric_counters.registrations,
+            held_bytes: fabric_counters.held_bytes,
         }
     }
 

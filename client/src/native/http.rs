@@ -122,17 +122,17 @@ impl HttpClient {
         let bytes = usize::try_from(range.1 - range.0).map_err(|_| unexpected())?;
         let capacity = into.len();
         let mut rest = into.get_mut(..bytes).ok_or_else(|| buffer_too_small(range.1 - range.0, capacity))?;
-        let is_all = range == (0, object.size);
-        let mut verifier = ChecksumVerifier::for_checksums(&object.checksums).filter(|_| is_all);
+        let is_whole_object = range == (0, object.size);
+        let mut verifier = ChecksumVerifier::for_checksums(&object.checksums).filter(|_| is_whole_object);
         let mut body = response.into_body();
         while let Some(frame) = next_frame(&mut body).await.map_err(|error| to_failure(error, false))? {
             let Ok(data) = frame.into_data() else { continue };
-            let (now, later) = rest.split_at_mut_checked(data.len()).ok_or_else(unexpected)?;
-            now.copy_from_slice(&data);
+            let (head, tail) = rest.split_at_mut_checked(data.len()).ok_or_else(unexpected)?;
+            head.copy_from_slice(&data);
             if let Some(verifier) = &mut verifier {
-                verifier.update(now);
+                verifier.update(head);
             }
-            rest = later;
+            rest = tail;
         }
         if !rest.is_empty() {
             return Err(Failure::broken(false));

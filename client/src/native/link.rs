@@ -177,8 +177,8 @@ impl Link {
         let key = SigningKey::derive(&config.secret_key, &date, &config.region);
         let access_key = with_token(&config.access_key, config.session_token.as_deref());
         let names = (access_key.as_str(), date.as_str(), config.region.as_str());
-        let carrier = encryption::transport_binding(&connection, &peer_greeting)?;
-        let secrets = Secrets::new(key, &our_greeting, &peer_greeting, carrier, names);
+        let binding = encryption::transport_binding(&connection, &peer_greeting)?;
+        let secrets = Secrets::new(key, &our_greeting, &peer_greeting, binding, names);
         let login = Login {
             access_key: access_key.clone(),
             date: date.clone(),
@@ -233,11 +233,11 @@ impl Link {
 
     /// A request in the table of those that are not answered. It is not on its way yet.
     pub(super) async fn register_call(self: &Arc<Self>, grants: RequestGrants) -> Result<Call, NotStarted> {
-        let place = self.permits.clone().acquire_owned().await;
+        let permit = self.permits.clone().acquire_owned().await;
         let (events, received) = mpsc::unbounded_channel();
         let mut state = self.core.state();
-        let place = match place {
-            Ok(place) if !state.dead => place,
+        let permit = match permit {
+            Ok(permit) if !state.dead => permit,
             _ => return Err(NotStarted { failure: Failure::broken(false), grants }),
         };
         let id = loop {
@@ -246,7 +246,7 @@ impl Link {
                 break state.last_id;
             }
         };
-        state.pending.insert(id, Pending { events, grants, _permit: place });
+        state.pending.insert(id, Pending { events, grants, _permit: permit });
         drop(state);
         Ok(Call { link: self.clone(), id, events: received, sent: false })
     }
@@ -292,18 +292,18 @@ impl Link {
         let (bytes, slot) = (into.len(), guard.slot);
         let to = u32::try_from(bytes).ok().and_then(|bytes| slot.remote.sub(0, bytes));
         let to = to.filter(|_| bytes == begin + content.len()).ok_or(OperationError::LocalProtection)?;
-        let mut place = |range: std::ops::Range<usize>, from: &[u8]| {
-            if let Some(place) = into.get_mut(range).filter(|place| place.len() == from.len()) {
-                place.copy_from_slice(from);
+        let mut target = |range: std::ops::Range<usize>, from: &[u8]| {
+            if let Some(target) = into.get_mut(range).filter(|target| target.len() == from.len()) {
+                target.copy_from_slice(from);
             }
         };
-        place(HEADER_BYTES..HEADER_BYTES + message.len(), message);
-        place(HEADER_BYTES + message.len()..begin, &[0; 64][..begin - HEADER_BYTES - message.len()]);
-        place(begin..bytes, content);
+        target(HEADER_BYTES..HEADER_BYTES + message.len(), message);
+        target(HEADER_BYTES + message.len()..begin, &[0; 64][..begin - HEADER_BYTES - message.len()]);
+        target(begin..bytes, content);
         let mut sealer = self.sealer.lock().await;
         let head = sealer.header(message).map_err(|_| OperationError::MessageTooLong)?;
-        if let Some(place) = into.get_mut(..HEADER_BYTES) {
-            place.copy_from_slice(&head);
+        if let Some(target) = into.get_mut(..HEADER_BYTES) {
+            target.copy_from_slice(&head);
         }
         self.core.connection.post_write(into.freeze(), to, Some(u32::from(slot.index))).await?;
         sealer.advance();

@@ -35,10 +35,10 @@ impl Client {
         on_entries: &mut (dyn FnMut(Vec<Entry>) + Send),
     ) -> Result<Option<String>, Error> {
         let mut attempts = Attempts::new(self, RetrySafety::ReadOnly);
-        let mut has_come = false;
+        let mut has_delivered = false;
         loop {
             let on_entries = &mut |entries| {
-                has_come = true;
+                has_delivered = true;
                 on_entries(entries);
             };
             let listed = match self.route().await {
@@ -48,7 +48,7 @@ impl Client {
             };
             match listed {
                 Ok((next, _)) => return Ok(next),
-                Err(failure) if has_come => return Err(failure.error),
+                Err(failure) if has_delivered => return Err(failure.error),
                 Err(failure) => attempts.wait_for_retry(failure).await?,
             }
         }

@@ -39,16 +39,16 @@ impl Client {
         let mut buffer = Some(into);
         loop {
             let Some(into) = buffer.take() else { return (None, Err(Error::Broken)) };
-            let (returned, got) = match self.route().await {
+            let (returned, verify_read) = match self.route().await {
                 Ok(Route::Rdma(link)) => self.get_over(&link, bucket, key, into, options).await,
                 Ok(Route::Http(http)) => http.get(bucket, key, into, options).await,
                 Err(failure) => (Some(into), Err(failure)),
             };
             buffer = returned;
-            match got.and_then(|got| got.check_range(options)) {
-                Ok(got) => {
-                    self.record_transfer(is_host, &got.served, got.bytes);
-                    return (buffer, Ok(got));
+            match verify_read.and_then(|verify_read| verify_read.check_range(options)) {
+                Ok(verify_read) => {
+                    self.record_transfer(is_host, &verify_read.served, verify_read.bytes);
+                    return (buffer, Ok(verify_read));
                 }
                 Err(failure) => {
                     if let Err(error) = attempts.wait_for_retry(failure).await {
@@ -91,27 +91,29 @@ impl Client {
             Err(rejected) => return (Some(rejected.buffer), Err(rejected.error.into())),
         };
         let operation = Operation::Get { read: options.into(), into: (bytes > 0).then(|| grant.remote()) };
-        let held = RequestGrants { into: Some(grant), ..RequestGrants::default() };
-        let mut call = match link.register_call(held).await {
+        let grants = RequestGrants { into: Some(grant), ..RequestGrants::default() };
+        let mut call = match link.register_call(grants).await {
             Ok(call) => call,
-            Err(NotStarted { failure, grants: held }) => return (held.into_buffer().await, Err(failure)),
+            Err(NotStarted { failure, grants }) => return (grants.into_buffer().await, Err(failure)),
         };
         if let Err(failure) = call.send(object_request(bucket, key, operation)).await {
             return (call.reclaim_grants().await.into_buffer().await, Err(failure));
         }
         match call.reply(self.response_timeout(bytes)).await {
-            Ok(Reply { fabric, result, grants: held }) => {
-                let Some(grant) = held.into else { return (None, Err(Failure::broken(false))) };
+            Ok(Reply { fabric, result, grants }) => {
+                let Some(grant) = grants.into else { return (None, Err(Failure::broken(false))) };
                 // Nobody can change the bytes from here on.
                 let buffer = grant.seal().await.into_buffer();
                 let served = Served { carrier: link.carrier().to_owned(), fabric };
                 let got = match result {
-                    Ok(response) => got(response, buffer.get(range).unwrap_or_default(), served).await,
+                    Ok(response) => {
+                        verify_read(response, buffer.get(range).unwrap_or_default(), served).await
+                    }
                     Err(error) => Err(error.into()),
                 };
                 (Some(buffer), got)
             }
-            Err(held) => (held.into_buffer().await, Err(Failure::broken(false))),
+            Err(grants) => (grants.into_buffer().await, Err(Failure::broken(false))),
         }
     }
 
@@ -162,8 +164,8 @@ impl Client {
         precondition: &Precondition,
         is_version: bool,
     ) -> Result<Deleted, Error> {
-        let is_bound = is_version || matches!(precondition, Precondition::Match(_));
-        let is_safe = is_bound || self.config().retry.overwrite;
+        let is_conditional = is_version || matches!(precondition, Precondition::Match(_));
+        let is_safe = is_conditional || self.config().retry.overwrite;
         let mut attempts = Attempts::new(self, if is_safe { RetrySafety::Safe } else { RetrySafety::Unsafe });
         let call = |route| async move {
             match route {
@@ -182,7 +184,7 @@ impl Client {
         };
         match self.with_retries(&mut attempts, call).await {
             Err(Error::OutcomeUnknown) if attempts.retry_failed_with("NoSuchKey") => Ok(Deleted::default()),
-            done => done,
+            result => result,
         }
     }
 
@@ -190,11 +192,11 @@ impl Client {
     pub(super) async fn simple_request(
         &self,
         link: &Arc<Link>,
-        object_request: Request,
+        request: Request,
         is_mutation: bool,
     ) -> Result<(Response, Served), Failure> {
         let mut call = link.register_call(RequestGrants::default()).await?;
-        call.send(object_request).await?;
+        call.send(request).await?;
         let reply =
             call.reply(self.config().answer_deadline).await.map_err(|_| Failure::broken(is_mutation))?;
         let served = Served { carrier: link.carrier().to_owned(), fabric: reply.fabric };
@@ -218,7 +220,7 @@ pub(super) fn parse_read_response(
     Ok((Got { object, range, bytes, served }, digest))
 }
 
-async fn got(response: Response, buffer: &[u8], served: Served) -> Result<Got, Failure> {
+async fn verify_read(response: Response, buffer: &[u8], served: Served) -> Result<Got, Failure> {
     let (got, digest) = parse_read_response(response, buffer.len(), served)?;
     let read = buffer.get(..got.bytes).ok_or_else(unexpected)?;
     if blake3_of(read).await == digest { Ok(got) } else { Err(Failure::not_applied(Error::Corrupt)) }

@@ -48,8 +48,8 @@ impl Client {
 
     /// How often an object may be sent.
     pub(super) fn put_attempts(&self, options: &PutOptions) -> Attempts {
-        let is_bound = matches!(options.precondition, Precondition::Absent | Precondition::Match(_));
-        let is_safe = is_bound || self.config().retry.overwrite;
+        let is_conditional = matches!(options.precondition, Precondition::Absent | Precondition::Match(_));
+        let is_safe = is_conditional || self.config().retry.overwrite;
         Attempts::new(self, if is_safe { RetrySafety::Safe } else { RetrySafety::Unsafe })
     }
 
@@ -61,23 +61,23 @@ impl Client {
     ) -> Result<StoredVersion, Error> {
         put_call.check_size(body.len())?;
         let PutCall { target, bucket, key, options } = put_call;
-        let mut known = None;
+        let mut cached_digest = None;
         loop {
-            let parse_stored = match self.route().await {
+            let stored = match self.route().await {
                 Ok(Route::Http(http)) => http.put(target, bucket, key, body, options).await,
                 Ok(Route::Rdma(link)) => {
-                    let digest = match known {
+                    let digest = match cached_digest {
                         Some(digest) => digest,
-                        None => *known.insert(blake3_of(body).await),
+                        None => *cached_digest.insert(blake3_of(body).await),
                     };
                     PutAttempt { client: self, link, put_call, body, digest }.run().await
                 }
                 Err(failure) => Err(failure),
             };
-            match parse_stored {
-                Ok(parse_stored) => {
-                    self.record_transfer(body.is_host(), &parse_stored.0.served, body.len());
-                    return Ok(parse_stored);
+            match stored {
+                Ok(stored) => {
+                    self.record_transfer(body.is_host(), &stored.0.served, body.len());
+                    return Ok(stored);
                 }
                 Err(failure) => attempts.wait_for_retry(failure).await?,
             }
@@ -140,9 +140,9 @@ impl PutAttempt<'_> {
     async fn run(self) -> Result<StoredVersion, Failure> {
         let mode = self.put_call.options.mode;
         if mode != PutMode::Pull
-            && let Some(parse_stored) = self.in_slot().await?
+            && let Some(stored) = self.in_slot().await?
         {
-            return Ok(parse_stored);
+            return Ok(stored);
         }
         match mode {
             PutMode::Push => self.push().await,
@@ -175,7 +175,7 @@ impl PutAttempt<'_> {
     }
 
     async fn pull(&self) -> Result<StoredVersion, Failure> {
-        let mut held = RequestGrants::default();
+        let mut grants = RequestGrants::default();
         let mut ranges = Vec::new();
         for begin in (0..self.body.len()).step_by(RANGE_BYTES_MAX) {
             let range = begin..self.body.len().min(begin + RANGE_BYTES_MAX);
@@ -188,10 +188,10 @@ impl PutAttempt<'_> {
                 Err(error) => return Err(error.into()),
             };
             ranges.push(grant.remote());
-            held.from.push(grant);
+            grants.from.push(grant);
         }
         debug_assert!(ranges.len() <= PULL_RANGES_MAX);
-        let mut call = self.link.register_call(held).await?;
+        let mut call = self.link.register_call(grants).await?;
         call.send(self.request(TransferMode::Pull(ranges))).await?;
         self.await_stored(&mut call).await
     }

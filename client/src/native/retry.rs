@@ -82,8 +82,8 @@ impl Attempts {
         self.remaining -= u32::from(!is_within_timeout || matches!(failure.error, Error::Corrupt));
         let may_have_happened = failure.may_have_happened && self.safety != RetrySafety::ReadOnly;
         self.may_have_happened |= may_have_happened;
-        let is_barred = may_have_happened && self.safety == RetrySafety::Unsafe;
-        if self.remaining == 0 || is_barred || !failure.error.is_retryable() {
+        let is_unsafe_to_retry = may_have_happened && self.safety == RetrySafety::Unsafe;
+        if self.remaining == 0 || is_unsafe_to_retry || !failure.error.is_retryable() {
             self.last_error_code = failure.error.code().map(str::to_owned);
             return Err(if self.may_have_happened { Error::OutcomeUnknown } else { failure.error });
         }
@@ -108,12 +108,12 @@ impl Client {
         mut call: impl FnMut(Route<'a>) -> C,
     ) -> Result<T, Error> {
         loop {
-            let tried = match self.route().await {
+            let result = match self.route().await {
                 Ok(route) => call(route).await,
                 Err(failure) => Err(failure),
             };
-            match tried {
-                Ok(done) => return Ok(done),
+            match result {
+                Ok(value) => return Ok(value),
                 Err(failure) => attempts.wait_for_retry(failure).await?,
             }
         }

@@ -167,12 +167,12 @@ impl Client {
     /// The same. When there is another way, a connection that is being made is waited for so long.
     pub(super) async fn route_with_timeout(&self, max_wait: Duration) -> Result<Route<'_>, Failure> {
         let Inner { config, http, .. } = &*self.inner;
-        let (connecting, other, max_wait) = {
+        let (connecting, fallback, max_wait) = {
             let mut shared = self.inner.shared_link();
             drop(shared.link.take_if(|link| !link.is_usable()));
             shared.fail_over_if_unhealthy(config.endpoints.len());
             let is_old = shared.replace_at.is_some_and(|at| at <= Instant::now());
-            let other = match shared.link.clone() {
+            let fallback = match shared.link.clone() {
                 Some(link) if !is_old => return Ok(Route::Rdma(link)),
                 Some(link) => Some(Route::Rdma(link)),
                 None => http.as_ref().map(Route::Http),
@@ -181,23 +181,23 @@ impl Client {
             // One whose runtime has ended comes to nothing.
             let started =
                 shared.connecting.clone().filter(|connecting| connecting.result.has_changed().is_ok());
-            match (started, other) {
-                (None, Some(other)) if is_too_soon || config.endpoints.is_empty() => return Ok(other),
-                (started, other) => {
+            match (started, fallback) {
+                (None, Some(fallback)) if is_too_soon || config.endpoints.is_empty() => return Ok(fallback),
+                (started, fallback) => {
                     let max_wait =
                         if shared.last_connect_failure.is_some() { Duration::ZERO } else { max_wait };
-                    (started.unwrap_or_else(|| self.inner.connect(&mut shared)), other, max_wait)
+                    (started.unwrap_or_else(|| self.inner.connect(&mut shared)), fallback, max_wait)
                 }
             }
         };
         let max_wait = max_wait.saturating_sub(connecting.since.elapsed());
-        let Some(other) = other else {
+        let Some(fallback) = fallback else {
             return connecting.wait().await.map(Route::Rdma).map_err(Failure::not_applied);
         };
         match timeout(max_wait, connecting.wait()).await {
             Ok(Ok(link)) => Ok(Route::Rdma(link)),
             Ok(Err(error)) if is_final(&error) => Err(Failure::not_applied(error)),
-            Ok(Err(_)) | Err(_) => Ok(other),
+            Ok(Err(_)) | Err(_) => Ok(fallback),
         }
     }
 }

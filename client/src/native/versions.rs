@@ -104,8 +104,8 @@ impl Client {
     ) -> Result<Deleted, Error> {
         let resource = version.map_or(VersionSelector::Report, VersionSelector::Id).append_to(bucket);
         // The null version can be written again.
-        let is_for_ever = version.is_some_and(|version| version != "null");
-        match self.delete_resource(&resource, key, precondition, is_for_ever).await {
+        let is_permanent = version.is_some_and(|version| version != "null");
+        match self.delete_resource(&resource, key, precondition, is_permanent).await {
             Err(error) if version.is_none() && is_unsupported_by_gateway(&resource, &error) => {
                 self.delete_resource(bucket, key, precondition, false).await
             }

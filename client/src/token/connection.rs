@@ -1,8 +1,8 @@
 //! A connection for many requests: the gateway reads and writes memory that each request names.
 
 use super::{
-    ResponseHeaders, TokenCallError, TokenClient, TokenRead, TokenStored, moved, pair_address, pair_token,
-    unquoted,
+    ResponseHeaders, TokenCallError, TokenClient, TokenRead, TokenStored, bytes_transferred, pair_address,
+    pair_token, unquoted,
 };
 use crate::signed::object_path;
 use http::{HeaderMap, Method};
@@ -74,13 +74,13 @@ impl TokenConnection<'_> {
     ) -> Result<TokenStored, TokenCallError> {
         let exposed = self.pair.expose_to_read(body.clone())?;
         let requested = body.len() as u64;
-        let mut words: Vec<(&str, String)> =
+        let mut request_headers: Vec<(&str, String)> =
             headers.iter().map(|(name, value)| (*name, (*value).to_owned())).collect();
-        words.push((TOKEN, self.token(exposed.place(), requested).to_string()));
-        let response = self.client.call(Method::PUT, path, query, &words).await;
+        request_headers.push((TOKEN, self.token(exposed.place(), requested).to_string()));
+        let response = self.client.call(Method::PUT, path, query, &request_headers).await;
         exposed.end();
         let headers = check_rdma_reply(response?)?;
-        let moved = moved(&headers)?;
+        let moved = bytes_transferred(&headers)?;
         if moved != requested {
             return Err(TokenCallError::Length { moved, wanted: requested });
         }
@@ -104,14 +104,16 @@ impl TokenConnection<'_> {
             Ok(exposed) => exposed,
             Err(error) => return Err((None, error.into())),
         };
-        let mut words = vec![(TOKEN, self.token(exposed.place(), capacity).to_string())];
-        words.extend(
+        let mut request_headers = vec![(TOKEN, self.token(exposed.place(), capacity).to_string())];
+        request_headers.extend(
             range.map(|range| ("range", format!("bytes={}-{}", range.start, range.end.saturating_sub(1)))),
         );
-        let response = self.client.call(Method::GET, path, Vec::new(), &words).await;
+        let response = self.client.call(Method::GET, path, Vec::new(), &request_headers).await;
         // What was written after this is refused: only now are the bytes what the answer says.
         let buffer = exposed.end();
-        let read = response.and_then(check_rdma_reply).and_then(|headers| Ok((moved(&headers)?, headers)));
+        let read = response
+            .and_then(check_rdma_reply)
+            .and_then(|headers| Ok((bytes_transferred(&headers)?, headers)));
         match (read, buffer) {
             (Ok((moved, headers)), Some(buffer)) if moved <= capacity => {
                 let bytes = usize::try_from(moved).unwrap_or(usize::MAX);
@@ -124,8 +126,8 @@ impl TokenConnection<'_> {
 
     /// Ends the connection.
     pub async fn disconnect(self) -> Result<(), TokenCallError> {
-        let words = vec![(SESSION, self.session.to_string())];
-        self.client.control(DISCONNECT_PATH, &words).await.map(drop)
+        let request_headers = vec![(SESSION, self.session.to_string())];
+        self.client.control(DISCONNECT_PATH, &request_headers).await.map(drop)
     }
 }
 

@@ -4,8 +4,8 @@
 //! that is opened to the gateway, the last of them with immediate data.
 
 use super::{
-    ResponseHeaders, TokenCallError, TokenClient, TokenRead, TokenStored, moved, pair_address, pair_token,
-    unquoted,
+    ResponseHeaders, TokenCallError, TokenClient, TokenRead, TokenStored, bytes_transferred, pair_address,
+    pair_token, unquoted,
 };
 use crate::signed::object_path;
 use http::HeaderMap;
@@ -50,11 +50,11 @@ impl TokenClient {
             let mut written = pair.post_write(body.clone(), to, Some(cookie)).await?;
             written.done().await
         };
-        let words = ready.to_headers();
-        let (response, written) = tokio::join!(self.control(READY_PATH, &words), writing);
+        let ready_headers = ready.to_headers();
+        let (response, written) = tokio::join!(self.control(READY_PATH, &ready_headers), writing);
         let headers = response?;
         written?;
-        let moved = moved(&headers)?;
+        let moved = bytes_transferred(&headers)?;
         if moved != requested {
             return Err(TokenCallError::Length { moved, wanted: requested });
         }
@@ -107,7 +107,7 @@ impl TokenClient {
         let ready =
             Ready { session: connected.session, cookie, queue_pair: Some(pair.local().number), address, key };
         let headers = self.control(READY_PATH, &ready.to_headers()).await?;
-        let moved = moved(&headers)?;
+        let moved = bytes_transferred(&headers)?;
         let arrival = timeout(COMPLETION_TIMEOUT.scaled(), pair.arrival()).await;
         let arrival = arrival.map_err(|_| tenfour_rdma::OperationError::RetryExceeded)??;
         if moved != requested || arrival.value != cookie {

@@ -167,8 +167,8 @@ impl TokenClient {
     pub fn open(config: TokenClientConfig) -> Result<Self, TokenCallError> {
         let TokenClientConfig { endpoint, access_key, secret_key, region, .. } = &config;
         let session_token = config.session_token.as_deref();
-        let access = ServiceConfig { endpoint, region, access_key, secret_key, session_token };
-        let http = Service::new(&access, CONNECT_DEADLINE, RESPONSE_DEADLINE)?;
+        let service_config = ServiceConfig { endpoint, region, access_key, secret_key, session_token };
+        let http = Service::new(&service_config, CONNECT_DEADLINE, RESPONSE_DEADLINE)?;
         let domain = ForeignDomain::open(ForeignConfig {
             name: "client-tokens".to_owned(),
             pool_bytes: config.pool_bytes,
@@ -229,7 +229,7 @@ fn pair_address(token: &QueuePairToken, psn: Psn) -> PairAddress {
 }
 
 /// How many bytes were moved, as the gateway says.
-fn moved(headers: &HeaderMap) -> Result<u64, TokenCallError> {
+fn bytes_transferred(headers: &HeaderMap) -> Result<u64, TokenCallError> {
     let name = tenfour_types::rdma_token::headers::BYTES_TRANSFERRED;
     let number = ResponseHeaders(headers).header(name).and_then(|text| text.parse().ok());
     number.ok_or_else(|| TokenCallError::Malformed(format!("missing header {name}")))

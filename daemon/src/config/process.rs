@@ -324,10 +324,10 @@ mod tests {
         assert!(error.to_string().contains("between 0 and 15"), "{error}");
         assert_eq!(file.cluster.wire_encryption, WireEncryption::Auto);
         assert!(!toml::to_string(&file).expect("text").contains("encryption"), "older versions read it");
-        let secret = text
+        let encrypted = text
             .replace("[cluster]\n", "rdma_encryption = \"never\"\n[cluster]\nwire_encryption = \"always\"\n");
-        let secret: GatewayFile = toml::from_str(&secret).expect("valid");
-        let both = (secret.rdma_encryption, secret.cluster.wire_encryption);
+        let encrypted: GatewayFile = toml::from_str(&encrypted).expect("valid");
+        let both = (encrypted.rdma_encryption, encrypted.cluster.wire_encryption);
         assert_eq!(both, (WireEncryption::Never, WireEncryption::Always));
         let traced = format!(
             "log_format = \"json\"\nmetrics = \"127.0.0.1:9015\"\n{text}[tracing]\nendpoint = \"http://c:4318\"\n"

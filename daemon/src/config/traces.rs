@@ -10,11 +10,11 @@ pub struct TracingSection {
     /// Its URL, such as `http://127.0.0.1:4318`: it takes OTLP over HTTP.
     pub endpoint: String,
     /// The part of all requests that is traced, from 0 to 1. Those whose clients trace them are in any case.
-    #[serde(default = "one_of_a_hundred")]
+    #[serde(default = "default_sample_rate")]
     pub sample: f64,
 }
 
-fn one_of_a_hundred() -> f64 {
+fn default_sample_rate() -> f64 {
     0.01
 }
 

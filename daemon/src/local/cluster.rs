@@ -96,12 +96,12 @@ impl LocalCluster {
                 tracing::warn!("failed to apply the changes in cluster.toml: {error:#}");
                 continue;
             }
-            let requested = self.layout.nodes();
-            while let Some(at) = self.nodes.iter().position(|process| !requested.contains(&process.name)) {
+            let planned = self.layout.nodes();
+            while let Some(at) = self.nodes.iter().position(|process| !planned.contains(&process.name)) {
                 self.nodes[at].stop().await;
                 self.nodes.remove(at);
             }
-            for name in requested {
+            for name in planned {
                 if !self.nodes.iter().any(|process| process.name == name) {
                     self.nodes.push(spawn(&self.layout, "node", name, self.restart));
                 }

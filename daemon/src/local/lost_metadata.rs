@@ -12,15 +12,15 @@ pub fn initialised_nodes(root: &Path, nodes: &[String]) -> usize {
 
 /// Refuses to found a new cluster where all metadata is gone and the nodes' folders are not: the new cluster would know none of their shards. Blocks.
 pub fn ensure_metadata_not_lost(root: &Path, metas: &[String], nodes: &[String]) -> Result<()> {
-    let full = initialised_nodes(root, nodes);
+    let initialised = initialised_nodes(root, nodes);
     // What cannot be read is no proof that nothing is there.
     let is_missing = |name: &String| is_uninitialised(&root.join(name).join("data")).unwrap_or(false);
-    if full == 0 || !metas.iter().all(is_missing) {
+    if initialised == 0 || !metas.iter().all(is_missing) {
         return Ok(());
     }
     let shown = root.display();
     bail!(
-        "{shown}: the metadata of this cluster is missing ({} have none), but {full} nodes hold its shards. A new metadata service would not know any of the objects. Put the metadata directories back, or restore them from the newest backup on the nodes: `tenfour admin restore-metadata --replace --data {shown}`. To start an empty cluster, remove {shown} or choose another directory with --data",
+        "{shown}: the metadata of this cluster is missing ({} have none), but {initialised} nodes hold its shards. A new metadata service would not know any of the objects. Put the metadata directories back, or restore them from the newest backup on the nodes: `tenfour admin restore-metadata --replace --data {shown}`. To start an empty cluster, remove {shown} or choose another directory with --data",
         metas.join(", ")
     );
 }

@@ -36,8 +36,9 @@ impl StoppedCluster {
 
     /// The metadata replicas: number, address, and folder of the data.
     pub fn replicas(&self) -> Vec<(u64, SocketAddr, PathBuf)> {
-        let place = |(number, address): (u64, &SocketAddr)| (number, *address, meta_dir(&self.root, number));
-        (1..).zip(&self.plan.metadata).map(place).collect()
+        let replica =
+            |(number, address): (u64, &SocketAddr)| (number, *address, meta_dir(&self.root, number));
+        (1..).zip(&self.plan.metadata).map(replica).collect()
     }
 
     /// The folders of all targets.

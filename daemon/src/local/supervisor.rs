@@ -166,7 +166,7 @@ impl Supervisor {
                 Ok((child, log_offset)) => self.watch(child, log_offset, &mut inbox).await,
                 Err(error) => ExitCause::Unexpected(format!("{error:#}")),
             };
-            let restart_delay = match ended {
+            let should_restart = match ended {
                 ExitCause::Requested => {
                     self.report.send_replace(State::Stopped);
                     false
@@ -178,7 +178,7 @@ impl Supervisor {
                 }
             };
             pause = if started.elapsed() > Duration::from_secs(60) { RESTART_BACKOFF.0 } else { pause };
-            if !wait_for_start(&mut inbox, restart_delay.then_some(pause)).await {
+            if !wait_for_start(&mut inbox, should_restart.then_some(pause)).await {
                 return;
             }
             pause = (pause * 2).min(RESTART_BACKOFF.1);
@@ -221,15 +221,15 @@ impl Supervisor {
         loop {
             tokio::select! {
                 status = child.wait() => {
-                    let how = status.map_or_else(|error| error.to_string(), |status| status.to_string());
-                    return ExitCause::Unexpected(format!("{how}; {}", last_line(&self.spec.log, log_offset)));
+                    let exit_status = status.map_or_else(|error| error.to_string(), |status| status.to_string());
+                    return ExitCause::Unexpected(format!("{exit_status}; {}", last_line(&self.spec.log, log_offset)));
                 }
                 line = next_line(&mut lines) => match line {
                     Some(line) if line == READY_LINE => { self.report.send_replace(State::Ready { pid }); }
                     Some(_) => {}
                     None => lines = None,
                 },
-                send_control = inbox.recv() => match send_control {
+                control = inbox.recv() => match control {
                     Some(Control::Start) => {}
                     Some(Control::Kill(done)) => {
                         let _ = child.kill().await;
@@ -293,7 +293,7 @@ async fn wait_for_start(inbox: &mut mpsc::Receiver<Control>, pause: Option<Durat
         };
         tokio::select! {
             () = elapsed => return true,
-            send_control = inbox.recv() => match send_control {
+            control = inbox.recv() => match control {
                 Some(Control::Start) => return true,
                 Some(Control::Kill(done) | Control::Stop(done)) => {
                     pause = None;
@@ -322,8 +322,8 @@ fn tail(log: &Path, log_offset: u64) -> std::io::Result<String> {
     let mut file = File::open(log)?;
     let length = file.metadata()?.len();
     // A log that is shorter than it was has been truncated since.
-    let begin = if length < log_offset { 0 } else { log_offset };
-    file.seek(SeekFrom::Start(length.saturating_sub(LOG_TAIL_BYTES).max(begin)))?;
+    let start = if length < log_offset { 0 } else { log_offset };
+    file.seek(SeekFrom::Start(length.saturating_sub(LOG_TAIL_BYTES).max(start)))?;
     let mut tail = Vec::new();
     file.read_to_end(&mut tail)?;
     Ok(String::from_utf8_lossy(&tail).into_owned())

@@ -45,23 +45,23 @@ impl MetricsPage {
 
     /// What gateways have counted of their requests, by the names of the gateways.
     pub fn requests(&mut self, gateways: &[(String, RequestMetrics)]) {
-        let of = |gateway: &String| vec![("gateway", gateway.clone())];
-        let ended = gateways.iter().flat_map(|(gateway, metrics)| {
-            metrics.requests.iter().map(move |ended| {
-                let mut labels = of(gateway);
-                labels.push(("operation", ended.operation.clone()));
-                labels.push(("status", ended.status.clone()));
-                labels.push(("transport", ended.transport.clone()));
-                (labels, ended.times.clone())
+        let gateway_labels = |gateway: &String| vec![("gateway", gateway.clone())];
+        let completed = gateways.iter().flat_map(|(gateway, metrics)| {
+            metrics.requests.iter().map(move |completed| {
+                let mut labels = gateway_labels(gateway);
+                labels.push(("operation", completed.operation.clone()));
+                labels.push(("status", completed.status.clone()));
+                labels.push(("transport", completed.transport.clone()));
+                (labels, completed.times.clone())
             })
         });
         let help = "Time from the request headers to the last byte of the response";
-        self.histograms("gateway_request_duration_seconds", help, ended);
+        self.histograms("gateway_request_duration_seconds", help, completed);
         let flows: Vec<_> = gateways
             .iter()
             .flat_map(|(gateway, metrics)| {
                 metrics.flows.iter().map(move |flow| {
-                    let mut labels = of(gateway);
+                    let mut labels = gateway_labels(gateway);
                     labels.push(("operation", flow.operation.clone()));
                     labels.push(("transport", flow.transport.clone()));
                     (labels, flow)
@@ -77,7 +77,7 @@ impl MetricsPage {
         self.totals("gateway_request_sent_bytes", "Response body bytes sent", sent);
         let errors = gateways.iter().flat_map(|(gateway, metrics)| {
             metrics.errors.iter().map(move |(code, count)| {
-                let mut labels = of(gateway);
+                let mut labels = gateway_labels(gateway);
                 labels.push(("code", code.clone()));
                 (labels, *count as f64)
             })
@@ -120,8 +120,8 @@ impl MetricsPage {
                 (vec![("node", node.to_string()), ("target", disk.target.0.to_string())], disk)
             })
         };
-        let times = |of: fn(&DiskMetrics) -> &HistogramSnapshot| {
-            each().map(|(labels, disk)| (labels, of(disk).clone())).collect::<Vec<_>>()
+        let times = |select: fn(&DiskMetrics) -> &HistogramSnapshot| {
+            each().map(|(labels, disk)| (labels, select(disk).clone())).collect::<Vec<_>>()
         };
         let help = "Time a disk takes to write a batch of shards";
         self.histograms("target_write_seconds", help, times(|disk| &disk.writes));
@@ -177,7 +177,7 @@ mod tests {
         let requests = RequestCounters::default();
         requests.set_bucket_limit(1);
         let bucket = requests.bucket("b", |_| true);
-        let ended = CompletedRequest {
+        let completed = CompletedRequest {
             operation: Operation::GetObject,
             transport: RequestTransport::Http,
             status: Some(404),
@@ -188,7 +188,7 @@ mod tests {
             sent: 300,
             bucket: bucket.as_deref(),
         };
-        requests.record(&ended, SlowRequest::default);
+        requests.latencies(&completed, SlowRequest::default);
         let mut page = MetricsPage::default();
         page.requests(&[("g\"1".to_owned(), requests.metrics())]);
         let page = page.into_text();

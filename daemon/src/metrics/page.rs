@@ -237,11 +237,11 @@ impl MetricsPage {
     pub fn gateways(&mut self, gateways: &[(String, Counters)]) {
         let names = gateways.first().into_iter().flat_map(|(_, counters)| counters.keys());
         for name in names {
-            let backlog = |counters: &Counters| counters.get(name).copied().unwrap_or(0) as f64;
+            let value = |counters: &Counters| counters.get(name).copied().unwrap_or(0) as f64;
             let values = |unit: f64| {
                 let values = gateways.iter();
                 values.map(move |(gateway, counters)| {
-                    (vec![("gateway", gateway.clone())], backlog(counters) * unit)
+                    (vec![("gateway", gateway.clone())], value(counters) * unit)
                 })
             };
             let help = "See `Counters` in api/ops/src/counters.rs";

@@ -59,18 +59,18 @@ pub async fn run(arguments: ProcessArguments) -> Result<()> {
     let audit = audit_log(&file)?;
     let tracer = tracer(&file)?;
     let http = HttpConfig { audit: audit.clone(), tracer: tracer.clone(), ..http };
-    let entrance = ListenSocket::bind(&http).await?;
-    let console = console::config(&file, &http, &admin, entrance.local_addr().port())?;
+    let socket = ListenSocket::bind(&http).await?;
+    let console = console::config(&file, &http, &admin, socket.local_addr().port())?;
     let metrics_endpoints = MonitoringEndpoints::open(&file, name(&file)).await?;
     let gateway = tokio::select! {
         started = start(&file, config, &mut signals) => started?,
-        () = entrance.serve_not_ready(STARTING_MESSAGE) => None,
+        () = socket.serve_not_ready(STARTING_MESSAGE) => None,
     };
     let Some(gateway) = gateway else { return Ok(()) };
     tokio::spawn(replicas::record_addresses(path, file.cluster.id.clone(), gateway.metadata().replicas()));
     encoder.calibrate(&gateway);
     gateway.keys().log_master_key_problems();
-    let listeners = open_listeners(&file, entrance, http, &admin, &gateway).await;
+    let listeners = open_listeners(&file, socket, http, &admin, &gateway).await;
     let served = match listeners {
         Ok(listeners) => {
             serve(
@@ -134,7 +134,7 @@ struct Listeners {
 
 async fn open_listeners(
     file: &GatewayFile,
-    entrance: ListenSocket,
+    socket: ListenSocket,
     http: HttpConfig,
     admin: &AdminConfig,
     gateway: &Gateway,
@@ -144,7 +144,7 @@ async fn open_listeners(
     let audit = http.audit.clone();
     let requests = gateway.counters().requests.clone();
     let backend = Arc::new(gateway.clone());
-    let http = Server::with_socket(entrance, backend.clone(), http.with_counters(gateway.counters()), admin)?;
+    let http = Server::with_socket(socket, backend.clone(), http.with_counters(gateway.counters()), admin)?;
     let rdma = match rdma_config(file)? {
         Some(config) => Some(RdmaServer::bind(backend, RdmaConfig { audit, requests, ..config }).await?),
         None => None,
@@ -166,9 +166,9 @@ async fn serve(
     let repacker = gateway.start_repacking(every);
     let lifecycle = gateway.start_lifecycle();
     let events = gateway.deliver_events();
-    let counted = &|| {
-        let counted = gateway.counters().all().into_iter().chain(gateway.keys().master_key_metrics());
-        counted.chain(encoder.counters()).chain(audit.counters()).chain(tracer.metrics()).collect()
+    let counters = &|| {
+        let counters = gateway.counters().all().into_iter().chain(gateway.keys().master_key_metrics());
+        counters.chain(encoder.counters()).chain(audit.counters()).chain(tracer.metrics()).collect()
     };
     announce_ready();
     let (stop, stopped) = watch::channel(false);
@@ -176,24 +176,24 @@ async fn serve(
         let mut stopped = stopped.clone();
         async move { drop(stopped.wait_for(|stop| *stop).await) }
     };
-    let (by_http, by_rdma, by_console) = (until_stopped(), until_stopped(), until_stopped());
+    let (http_stopped, rdma_stopped, console_stopped) = (until_stopped(), until_stopped(), until_stopped());
     let until_shutdown = async {
         tokio::select! {
             () = wait_for_drain(gateway, file.drain.0, signals) => {}
-            () = metrics_endpoints.run(gateway, counted) => {}
+            () = metrics_endpoints.run(gateway, counters) => {}
         }
         let _ = stop.send(true);
     };
     let serving_rdma = async {
         if let Some(rdma) = rdma {
-            rdma.run(by_rdma).await;
+            rdma.run(rdma_stopped).await;
         }
     };
     tokio::join!(
         until_shutdown,
-        http.run(by_http),
+        http.run(http_stopped),
         serving_rdma,
-        console::serve(gateway, console, by_console)
+        console::serve(gateway, console, console_stopped)
     );
     drop((backups, lifecycle, repacker, events));
 }
@@ -320,7 +320,7 @@ fn token_config(file: &GatewayFile) -> Result<TokenConfig> {
     }
     token_bytes(file)?;
     let endpoints = Fabric::Auto.endpoints(&file.rdma_listen).context("rdma_listen")?;
-    let listened = endpoints.iter().find_map(|place| match &place.endpoint {
+    let listen_ip = endpoints.iter().find_map(|listen_endpoint| match &listen_endpoint.endpoint {
         Endpoint::Verbs(address) if !address.ip().is_unspecified() => Some(address.ip()),
         Endpoint::VerbsHost(name) => {
             listen_address(&HostPort::Name(name.clone())).ok().map(|address| address.ip())
@@ -332,7 +332,7 @@ fn token_config(file: &GatewayFile) -> Result<TokenConfig> {
     let memory_bytes = file.rdma_token_memory.as_usize();
     let default = TokenConfig::default();
     let dc_key = file.rdma_dc_key.unwrap_or(default.dc_key);
-    Ok(TokenConfig { memory_bytes, address: address.or(listened), dc_key, ..default })
+    Ok(TokenConfig { memory_bytes, address: address.or(listen_ip), dc_key, ..default })
 }
 
 fn http_config(file: &GatewayFile) -> Result<HttpConfig> {

@@ -48,7 +48,7 @@ impl MonitoringEndpoints {
             page.requests(&[(self.name.clone(), metrics())]);
             page
         };
-        let showing_page = async {
+        let serve_page = async {
             match &self.metrics {
                 Some(listener) => metrics::serve(listener, page).await,
                 None => pending().await,
@@ -58,7 +58,7 @@ impl MonitoringEndpoints {
             counter_socket::log(counters_fn),
             serve_socket(self.counters.as_ref(), counters_fn),
             serve_socket(self.request_metrics.as_ref(), metrics),
-            showing_page
+            serve_page
         );
     }
 }

@@ -70,7 +70,8 @@ async fn run_node(
         }
     };
     let metadata =
-        match super::without_metadata::serve_backups_until(&file, &listen_at(&file)?, connected).await {
+        match super::without_metadata::serve_backups_until(&file, &listen_endpoints(&file)?, connected).await
+        {
             Ok(metadata) => metadata?,
             Err(shutdown_result) => return shutdown_result,
         };
@@ -155,7 +156,7 @@ async fn start<'a>(
     metadata: &Metadata,
     map: &Arc<ClusterMap>,
 ) -> Result<Option<RunningNode<'a>>> {
-    let fabric = listen_at(file)?;
+    let fabric = listen_endpoints(file)?;
     reject_duplicate_id(file, map, &fabric).await?;
     let configured = configured_targets(file, map, metadata).await?;
     let config = NodeConfig { fabric, ..node_config(file, &configured, map)? };
@@ -165,13 +166,13 @@ async fn start<'a>(
     }
     let (id, epoch) = (NodeId(file.id), map.epoch);
     let (targets, timeout) = (config.targets.clone(), config.missing_for);
-    let is_read = |target: &TargetConfig| OfflineDisk {
+    let as_opening = |target: &TargetConfig| OfflineDisk {
         target: target.id,
         folder: target.dir.display().to_string(),
         is_late: true,
         why: "opening".to_owned(),
     };
-    let offline_disks = targets.iter().map(is_read).collect();
+    let offline_disks = targets.iter().map(as_opening).collect();
     let opening =
         Heartbeat { node: id, epoch, is_opening: true, disks_out: offline_disks, ..Heartbeat::default() };
     let send_heartbeat = || metadata.heartbeat(Heartbeat { clock_ms: now_ms(), ..opening.clone() });
@@ -291,7 +292,7 @@ fn node_config(
 }
 
 /// The places to listen at; others are told of them, so that each must mean one machine.
-fn listen_at(file: &NodeFile) -> Result<Vec<ListenEndpoint>> {
+fn listen_endpoints(file: &NodeFile) -> Result<Vec<ListenEndpoint>> {
     let endpoints = file.fabric.parse::<Fabric>()?.endpoints(&file.listen).context("listen")?;
     for ListenEndpoint { endpoint, .. } in &endpoints {
         if endpoint.ip().is_some_and(|address| address.is_unspecified()) {

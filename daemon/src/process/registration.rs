@@ -39,11 +39,12 @@ impl Registration {
         node: &Node,
     ) -> Result<()> {
         let map = metadata.map();
-        let is_born = |target: &&ConfiguredTarget<'_>| {
+        let exists = |target: &&ConfiguredTarget<'_>| {
             map.targets.contains_key(&target.id) || node.target(target.id).is_some()
         };
-        let born: Vec<&ConfiguredTarget<'_>> = targets.iter().filter(is_born).collect();
-        let is_known = self.epoch.is_some() && born.iter().all(|target| self.targets.contains(&target.id));
+        let existing: Vec<&ConfiguredTarget<'_>> = targets.iter().filter(exists).collect();
+        let is_known =
+            self.epoch.is_some() && existing.iter().all(|target| self.targets.contains(&target.id));
         if is_known || node.is_opening() {
             return Ok(());
         }
@@ -51,7 +52,7 @@ impl Registration {
             node: NodeId(file.id),
             endpoints: advertised(node.endpoints(), metadata.level()).await?,
             rack: file.rack.clone(),
-            targets: born.iter().map(|target| (target.id, target.weight())).collect(),
+            targets: existing.iter().map(|target| (target.id, target.weight())).collect(),
         };
         let response = retry_until_response(|| metadata.cluster(command.clone())).await;
         match response.context("failed to register the node")? {
@@ -59,7 +60,7 @@ impl Registration {
             Ok(other) => bail!("unexpected response {other:?} to the node's registration"),
             Err(error) => bail!("the cluster rejected this node: {error}"),
         }
-        self.targets = born.iter().map(|target| target.id).collect();
+        self.targets = existing.iter().map(|target| target.id).collect();
         Ok(())
     }
 }
@@ -80,8 +81,8 @@ async fn advertised(endpoints: &[Endpoint], level: Level) -> Result<Vec<String>>
 async fn numeric_endpoints(endpoint: &Endpoint) -> Result<Vec<Endpoint>> {
     let resolved = endpoint.resolved().await?;
     let (Endpoint::TcpHost(name) | Endpoint::VerbsHost(name)) = endpoint else { return Ok(resolved) };
-    let reached = reachable_addresses(name.name(), resolved.iter().filter_map(Endpoint::ip).collect())?;
-    Ok(resolved.into_iter().filter(|place| place.ip().is_some_and(|ip| reached.contains(&ip))).collect())
+    let reachable = reachable_addresses(name.name(), resolved.iter().filter_map(Endpoint::ip).collect())?;
+    Ok(resolved.into_iter().filter(|place| place.ip().is_some_and(|ip| reachable.contains(&ip))).collect())
 }
 
 #[cfg(test)]

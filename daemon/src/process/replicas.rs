@@ -77,9 +77,9 @@ async fn replace(cluster: &ClusterSection, address: &HostPort, old: u64) -> Resu
     }
     // Where groups move, a replica may be there for these alone.
     let has_locations = metadata.locations().await?.is_some();
-    let has =
+    let has_old =
         |group: &GroupStatus| group.voters.contains(&old) || (has_locations && group.learners.contains(&old));
-    if !status.groups().any(has) {
+    if !status.groups().any(has_old) {
         return Ok(());
     }
     let new = metadata.replica_at(address.clone()).await?;

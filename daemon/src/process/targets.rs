@@ -185,8 +185,8 @@ mod tests {
 
     #[test]
     fn capacity_is_checked_only_for_new_targets() {
-        let (place, capacity) = (tempfile::tempdir().unwrap(), ByteSize(1 << 60));
-        let dir = place.path().join("target");
+        let (temp_dir, capacity) = (tempfile::tempdir().unwrap(), ByteSize(1 << 60));
+        let dir = temp_dir.path().join("target");
         assert!(check_capacity(&dir, capacity).is_err());
         assert!(check_capacity(Path::new("/proc"), capacity).is_ok(), "its size is not known");
         fs::create_dir(&dir).unwrap();
@@ -196,8 +196,8 @@ mod tests {
 
     #[test]
     fn leftovers_are_moved_aside_without_overwriting() {
-        let place = tempfile::tempdir().unwrap();
-        let dir = place.path().join("target");
+        let temp_dir = tempfile::tempdir().unwrap();
+        let dir = temp_dir.path().join("target");
         move_aside(&dir).unwrap();
         let generations = ["target.lost", "target.lost-2", "target.lost-3"];
         for generation in generations {
@@ -214,7 +214,7 @@ mod tests {
         }
         for generation in generations {
             assert_eq!(
-                fs::read_to_string(place.path().join(generation).join("segment-1")).unwrap(),
+                fs::read_to_string(temp_dir.path().join(generation).join("segment-1")).unwrap(),
                 generation
             );
         }

@@ -39,7 +39,7 @@ impl UnconfiguredTargets {
     pub fn lost(&mut self, map: &ClusterMap, configured: &BTreeSet<TargetId>) -> Vec<TargetId> {
         let Self { node, missing_since, timeout } = self;
         missing_since.retain(|id, _| !configured.contains(id));
-        let is_left_out = |(id, target): &(&TargetId, &Target)| {
+        let is_unconfigured = |(id, target): &(&TargetId, &Target)| {
             target.node == *node && target.state != TargetState::Poisoned && !configured.contains(id)
         };
         let mut is_lost = |id: &TargetId| {
@@ -53,7 +53,7 @@ impl UnconfiguredTargets {
             });
             since.elapsed() >= timeout.scaled()
         };
-        map.targets.iter().filter(is_left_out).map(|(id, _)| *id).filter(|id| is_lost(id)).collect()
+        map.targets.iter().filter(is_unconfigured).map(|(id, _)| *id).filter(|id| is_lost(id)).collect()
     }
 
     /// What is said of those.
@@ -122,13 +122,13 @@ mod tests {
 
     #[tokio::test]
     async fn unreadable_directory_may_hold_any_replacement_target() {
-        let place = tempfile::tempdir().unwrap();
+        let temp_dir = tempfile::tempdir().unwrap();
         let target = |id, name: &str, create| {
-            let dir = place.path().join(name);
+            let dir = temp_dir.path().join(name);
             TargetConfig { id: TargetId(id), dir, capacity_bytes: 128 << 20, create }
         };
         let mut config = NodeConfig::new(ClusterId([4; 16]), ClusterKey::generate(), NodeId(1));
-        config.fabric = vec![Endpoint::Shm(place.path().join("fabric.sock")).into()];
+        config.fabric = vec![Endpoint::Shm(temp_dir.path().join("fabric.sock")).into()];
         config.targets = vec![target(1, "unread", false), target(2, "good", true)];
         std::fs::create_dir_all(config.targets[0].dir.join(SUPERBLOCK)).unwrap();
         std::fs::create_dir(&config.targets[1].dir).unwrap();
@@ -139,11 +139,14 @@ mod tests {
             ..ClusterMap::default()
         };
         for (replace_lost, lost) in [(true, vec![]), (false, vec![TargetId(1_000_000)])] {
-            let (dir, capacity) = (place.path().join("unread"), ByteSize(128 << 20));
+            let (dir, capacity) = (temp_dir.path().join("unread"), ByteSize(128 << 20));
             let section = TargetSection { id: 1, folder: dir, capacity, replace_lost };
             let targets = [ConfiguredTarget { section: &section, id: TargetId(1), is_blocked: false }];
-            let kept = configured_ids(&targets, &node, &map);
-            assert_eq!(UnconfiguredTargets::new(NodeId(1), Duration::ZERO).lost(&map, &kept), lost);
+            let configured_target_ids = configured_ids(&targets, &node, &map);
+            assert_eq!(
+                UnconfiguredTargets::new(NodeId(1), Duration::ZERO).lost(&map, &configured_target_ids),
+                lost
+            );
         }
         node.shutdown().await;
     }

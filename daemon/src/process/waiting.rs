@@ -65,9 +65,14 @@ mod tests {
 
     #[tokio::test]
     async fn only_transient_errors_are_retried() {
-        let silent = || Err(MetadataError::Unavailable("no such host".to_owned())).context("at meta-1:9101");
-        let outcomes =
-            Mutex::new(vec![Err(anyhow!("no key")), silent(), Err(NotBootstrapped.into()), silent()]);
+        let unavailable =
+            || Err(MetadataError::Unavailable("no such host".to_owned())).context("at meta-1:9101");
+        let outcomes = Mutex::new(vec![
+            Err(anyhow!("no key")),
+            unavailable(),
+            Err(NotBootstrapped.into()),
+            unavailable(),
+        ]);
         let ended = connect_when_ready(async || outcomes.lock().unwrap().pop().unwrap()).await;
         assert_eq!(ended.err().unwrap().to_string(), "no key");
         assert!(outcomes.lock().unwrap().is_empty());
@@ -75,9 +80,10 @@ mod tests {
 
     #[tokio::test]
     async fn timeouts_are_retried_and_rejections_are_returned() {
-        let silent = || MetadataError::Unavailable("no leader".to_owned());
+        let unavailable = || MetadataError::Unavailable("no leader".to_owned());
         let rejected = MetadataError::Rejected("never".to_owned());
-        let responses = Mutex::new(vec![Ok(7), Err(silent()), Err(rejected.clone()), Err(silent())]);
+        let responses =
+            Mutex::new(vec![Ok(7), Err(unavailable()), Err(rejected.clone()), Err(unavailable())]);
         let request = async || responses.lock().unwrap().pop().unwrap();
         assert_eq!(retry_until_response(request).await, Err(rejected));
         assert_eq!(retry_until_response(request).await, Ok(7));

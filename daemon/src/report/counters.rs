@@ -85,15 +85,15 @@ const STAGES: [&str; 7] = ["receive", "encode", "fanout", "pack", "commit", "loo
 
 /// What each stage has taken between two readings; stages that did nothing are left out.
 pub fn stages(before: &Counters, after: &Counters) -> Vec<StageUsage> {
-    let grown = |name: String| {
+    let increase = |name: String| {
         let of = |counters: &Counters| counters.get(&name).copied().unwrap_or(0);
         of(after).saturating_sub(of(before))
     };
     let stage = |name: &'static str| StageUsage {
         name,
-        times: grown(format!("{name}_times")),
-        busy_seconds: grown(format!("{name}_busy_nanos")) as f64 / 1e9,
-        wall_seconds: grown(format!("{name}_wall_nanos")) as f64 / 1e9,
+        times: increase(format!("{name}_times")),
+        busy_seconds: increase(format!("{name}_busy_nanos")) as f64 / 1e9,
+        wall_seconds: increase(format!("{name}_wall_nanos")) as f64 / 1e9,
     };
     STAGES.into_iter().map(stage).filter(|stage| stage.times > 0).collect()
 }
@@ -101,8 +101,8 @@ pub fn stages(before: &Counters, after: &Counters) -> Vec<StageUsage> {
 /// Adds to `sums` what has been counted between two readings.
 pub fn add_delta(sums: &mut Counters, before: &Counters, after: &Counters) {
     for (name, value) in after {
-        let grown = value.saturating_sub(before.get(name).copied().unwrap_or(0));
-        *sums.entry(name.clone()).or_default() += grown;
+        let increase = value.saturating_sub(before.get(name).copied().unwrap_or(0));
+        *sums.entry(name.clone()).or_default() += increase;
     }
 }
 

@@ -33,8 +33,8 @@ const SKEW_MAX: Duration = Duration::from_mins(15);
 /// Measures the path to a host.
 pub async fn check(root: &HostRoot, configured: &HostConfig, peer: &str) -> Result<Vec<Finding>> {
     let (key, at) = (key_of(configured)?, parse_address(peer)?);
-    let within = CONNECT_TIMEOUT.scaled();
-    let connected = timeout(within, connect_stream(&at, within)).await;
+    let connect_timeout = CONNECT_TIMEOUT.scaled();
+    let connected = timeout(connect_timeout, connect_stream(&at, connect_timeout)).await;
     let connected = connected.unwrap_or_else(|_| Err(ErrorKind::TimedOut.into()));
     let stream = connected.with_context(|| {
         format!("failed to connect to {at}: run `tenfour doctor --serve` there, and allow TCP and UDP to that port")
@@ -43,19 +43,19 @@ pub async fn check(root: &HostRoot, configured: &HostConfig, peer: &str) -> Resu
     let peer = SocketAddr::new(peer.ip().to_canonical(), peer.port());
     let mut session =
         DoctorSession::handshake(stream, &key, Side::Client).await.with_context(|| at.to_string())?;
-    let introduction: Option<PeerInfo> =
-        timeout(within, session.receive()).await.context("timed out waiting for the peer")??;
-    let introduction =
-        introduction.with_context(|| format!("{at} closed the connection: see its log for the reason"))?;
-    let mut found = check_clocks(&mut session, peer.ip()).await?;
-    found.extend(check_mtu(root, local, peer, &introduction, configured.needs_rdma).await?);
-    found.push(check_roce_port(local, peer.ip(), &introduction).await?);
-    if introduction.offers.is_empty() {
+    let peer_info: Option<PeerInfo> =
+        timeout(connect_timeout, session.receive()).await.context("timed out waiting for the peer")??;
+    let peer_info =
+        peer_info.with_context(|| format!("{at} closed the connection: see its log for the reason"))?;
+    let mut findings = check_clocks(&mut session, peer.ip()).await?;
+    findings.extend(check_mtu(root, local, peer, &peer_info, configured.needs_rdma).await?);
+    findings.push(check_roce_port(local, peer.ip(), &peer_info).await?);
+    if peer_info.offers.is_empty() {
         let text = format!("no process is configured on {}, so its ports were not checked", peer.ip());
-        found.push(Finding::unchecked(TOPIC, text));
+        findings.push(Finding::unchecked(TOPIC, text));
     }
-    found.extend(join_all(introduction.offers.iter().map(|offer| check_port(offer, peer.ip()))).await);
-    Ok(found)
+    findings.extend(join_all(peer_info.offers.iter().map(|offer| check_port(offer, peer.ip()))).await);
+    Ok(findings)
 }
 
 /// An address with or without a port.
@@ -67,7 +67,7 @@ fn parse_address(text: &str) -> Result<HostPort> {
 }
 
 async fn check_clocks(session: &mut DoctorSession, peer: IpAddr) -> Result<Vec<Finding>> {
-    let mut responses = Vec::with_capacity(CLOCK_SAMPLES);
+    let mut samples = Vec::with_capacity(CLOCK_SAMPLES);
     for _ in 0..CLOCK_SAMPLES {
         let (started, sent_at) = (Instant::now(), now_micros());
         session.send(&TimeRequest).await?;
@@ -76,12 +76,12 @@ async fn check_clocks(session: &mut DoctorSession, peer: IpAddr) -> Result<Vec<F
             .context("timed out waiting for the peer")??;
         let (round_trip, peer_time) =
             (started.elapsed(), peer_time.context("the peer closed the connection")?);
-        responses.push((round_trip, peer_time.abs_diff(sent_at + round_trip.as_micros() as u64 / 2)));
+        samples.push((round_trip, peer_time.abs_diff(sent_at + round_trip.as_micros() as u64 / 2)));
     }
-    responses.sort_unstable();
+    samples.sort_unstable();
     // The quickest answer tells the time best.
-    let (best, skew) = responses.first().copied().unwrap_or_default();
-    let median = responses.get(CLOCK_SAMPLES / 2).map_or(best, |(round_trip, _)| *round_trip);
+    let (best, skew) = samples.first().copied().unwrap_or_default();
+    let median = samples.get(CLOCK_SAMPLES / 2).map_or(best, |(round_trip, _)| *round_trip);
     let ms = |time: Duration| time.as_secs_f64() * 1e3;
     let text = format!("round trip to {peer}: {:.3} ms median, {:.3} ms best", ms(median), ms(best));
     let latency = match median {
@@ -111,18 +111,18 @@ async fn check_mtu(
     root: &HostRoot,
     local: IpAddr,
     peer: SocketAddr,
-    introduction: &PeerInfo,
+    peer_info: &PeerInfo,
     needs_rdma: bool,
 ) -> Result<Vec<Finding>> {
     let interface = interface_to(root, local, peer.ip());
-    let (Some(local_mtu), Some(peer_mtu)) = (mtu_of(root, interface.as_deref()), introduction.mtu) else {
+    let (Some(local_mtu), Some(peer_mtu)) = (mtu_of(root, interface.as_deref()), peer_info.mtu) else {
         return Ok(vec![Finding::unchecked(
             TOPIC,
             format!("cannot determine the interfaces between {local} and {}, or their MTU", peer.ip()),
         )]);
     };
     let path_max = local_mtu.min(peer_mtu);
-    let largest = probe_path_mtu(local, peer, introduction.token, path_max).await?;
+    let largest = probe_path_mtu(local, peer, peer_info.token, path_max).await?;
     Ok(mtu_findings(&interface.unwrap_or_default(), peer.ip(), (local_mtu, peer_mtu), largest, needs_rdma))
 }
 
@@ -134,7 +134,7 @@ fn mtu_findings(
     largest: Option<usize>,
     needs_rdma: bool,
 ) -> Vec<Finding> {
-    let mut found = Vec::new();
+    let mut findings = Vec::new();
     let path_max = local_mtu.min(peer_mtu);
     if local_mtu != peer_mtu {
         let text = format!(
@@ -146,13 +146,13 @@ fn mtu_findings(
         } else {
             Finding::warning(TOPIC, text)
         };
-        found.push(match local_mtu < peer_mtu {
+        findings.push(match local_mtu < peer_mtu {
             true => finding.with_fix(format!("ip link set dev {interface} mtu {peer_mtu}")),
             false => finding.with_fix(format!("ssh {peer} ip link set dev DEVICE mtu {local_mtu}")),
         });
     }
     let shown = path_max.min(usize::from(u16::MAX));
-    found.push(match largest {
+    findings.push(match largest {
         Some(largest) if largest >= shown => {
             Finding::ok(TOPIC, format!("packets of {shown} bytes pass unfragmented in both directions"))
         }
@@ -166,11 +166,11 @@ fn mtu_findings(
         }
         None => Finding::unchecked(TOPIC, format!("cannot measure the path MTU: {peer} echoes no datagrams. Allow UDP to port {PORT}")),
     });
-    found
+    findings
 }
 
-async fn check_roce_port(local: IpAddr, peer: IpAddr, introduction: &PeerInfo) -> Result<Finding> {
-    if !introduction.returns_roce {
+async fn check_roce_port(local: IpAddr, peer: IpAddr, peer_info: &PeerInfo) -> Result<Finding> {
+    if !peer_info.returns_roce {
         let text = format!(
             "cannot check whether RoCE packets (UDP port {ROCE_PORT}) reach {peer}, because its device consumes them: run `rping -s` there, and this command here"
         );
@@ -178,7 +178,7 @@ async fn check_roce_port(local: IpAddr, peer: IpAddr, introduction: &PeerInfo) -
     }
     let to = SocketAddr::new(peer, ROCE_PORT);
     let small = super::datagrams::PACKET_BYTES_MIN;
-    Ok(match probe_path_mtu(local, to, introduction.token, small).await? {
+    Ok(match probe_path_mtu(local, to, peer_info.token, small).await? {
         Some(_) => Finding::ok(TOPIC, format!("RoCE packets (UDP port {ROCE_PORT}) reach {peer}")),
         None => {
             let text = format!(
@@ -230,9 +230,9 @@ mod tests {
         assert_eq!((lost.verdict, &*lost.commands[0]), (Severity::Stops, "ip link set dev eth1 mtu 1500"));
         for (needs_rdma, verdict) in [(false, Severity::Warning), (true, Severity::Stops)] {
             let uneven = mtu_findings("eth1", peer, (1500, 9000), Some(1500), needs_rdma);
-            let peer_time = find_by_prefix(&uneven, "this host has an MTU of 1500");
+            let mismatch = find_by_prefix(&uneven, "this host has an MTU of 1500");
             assert_eq!(
-                (peer_time.verdict, &*peer_time.commands[0]),
+                (mismatch.verdict, &*mismatch.commands[0]),
                 (verdict, "ip link set dev eth1 mtu 9000")
             );
             assert_eq!(find_by_prefix(&uneven, "packets of 1500 bytes pass").verdict, Severity::Well);
@@ -243,7 +243,10 @@ mod tests {
     #[test]
     fn clocks_are_compared() {
         let (peer, quick) = ("10.0.0.5".parse().unwrap(), Duration::from_millis(1));
-        let of = |seconds| skew_finding(Duration::from_secs(seconds), quick, peer).verdict;
-        assert_eq!((of(0), of(5), of(1000)), (Severity::Well, Severity::Warning, Severity::Stops));
+        let severity = |seconds| skew_finding(Duration::from_secs(seconds), quick, peer).verdict;
+        assert_eq!(
+            (severity(0), severity(5), severity(1000)),
+            (Severity::Well, Severity::Warning, Severity::Stops)
+        );
     }
 }

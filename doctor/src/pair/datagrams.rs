@@ -36,7 +36,7 @@ pub async fn bind_no_fragment(address: SocketAddr) -> io::Result<UdpSocket> {
 }
 
 /// Returns what begins with the token and comes from this host, for ever. Without a socket it only waits.
-pub async fn return_all(socket: Option<&UdpSocket>, token: [u8; 16], peer: IpAddr) -> Infallible {
+pub async fn echo_datagrams(socket: Option<&UdpSocket>, token: [u8; 16], peer: IpAddr) -> Infallible {
     let Some(socket) = socket else { return std::future::pending().await };
     let mut datagram = vec![0; PACKET_BYTES_MAX];
     loop {
@@ -148,7 +148,7 @@ mod tests {
         let local: IpAddr = "127.0.0.1".parse().unwrap();
         let socket = bind_no_fragment((local, 0).into()).await.unwrap();
         let at = socket.local_addr().unwrap();
-        let server = tokio::spawn(async move { return_all(Some(&socket), [1; 16], local).await });
+        let server = tokio::spawn(async move { echo_datagrams(Some(&socket), [1; 16], local).await });
         assert_eq!(probe_path_mtu(local, at, [2; 16], 9000).await.unwrap(), None);
         assert_eq!(probe_path_mtu(local, at, [1; 16], 9000).await.unwrap(), Some(9000));
         server.abort();

@@ -41,12 +41,12 @@ mod tests {
         let file = dir.path().join(format!("{key}.key"));
         std::fs::write(&file, hex::encode([key; 32])).unwrap();
         let cluster = format!("id = '00'\nkey_file = '{}'\nmetadata = []", file.display());
-        let place = |port: &u16| ListenEndpoint {
+        let endpoint = |port: &u16| ListenEndpoint {
             address: format!("127.0.0.1:{port}").parse().unwrap(),
             is_tcp: true,
             is_rdma: false,
         };
-        let role = Role { name: "node", endpoints: ports.iter().map(place).collect(), ..Role::default() };
+        let role = Role { name: "node", endpoints: ports.iter().map(endpoint).collect(), ..Role::default() };
         HostConfig { roles: vec![role], cluster: toml::from_str(&cluster).ok(), needs_rdma: false }
     }
 

@@ -1,6 +1,6 @@
 //! The end that is asked: it returns datagrams, tells the time, and listens where its processes are to, so that a firewall is noticed before they run.
 
-use super::datagrams::{bind_no_fragment, interface_to, mtu_of, return_all};
+use super::datagrams::{bind_no_fragment, echo_datagrams, interface_to, mtu_of};
 use super::session::{DoctorSession, PeerInfo, Side, TestPort, TimeRequest};
 use super::{ROCE_PORT, key_of};
 use crate::devices;
@@ -31,7 +31,7 @@ pub async fn serve(root: &HostRoot, configured: &HostConfig, at: SocketAddr) -> 
     ));
     tokio::select! {
         ended = accept_loop(root, configured, &key, &listener) => ended,
-        requested = shutdown_signal(false) => requested,
+        result = shutdown_signal(false) => result,
     }
 }
 
@@ -64,7 +64,7 @@ async fn serve_peer(
 ) -> Result<()> {
     let local = stream.local_addr()?;
     let (ip, peer, token) = (local.ip().to_canonical(), from.ip().to_canonical(), rand::random());
-    let mut talk = DoctorSession::handshake(stream, key, Side::Server).await?;
+    let mut session = DoctorSession::handshake(stream, key, Side::Server).await?;
     let echo = bind_no_fragment(SocketAddr::new(ip, local.port())).await;
     let echo = echo.with_context(|| format!("failed to bind UDP port {}", local.port()))?;
     // A device takes these packets from the network by itself.
@@ -72,30 +72,30 @@ async fn serve_peer(
         true => bind_no_fragment(SocketAddr::new(ip, ROCE_PORT)).await.ok(),
         false => None,
     };
-    let (offers, _listeners) = open_test_ports(configured, ip).await;
+    let (test_ports, _listeners) = open_test_ports(configured, ip).await;
     let mtu = mtu_of(root, interface_to(root, ip, peer).as_deref());
-    talk.send(&PeerInfo { token, mtu, returns_roce: roce.is_some(), offers }).await?;
-    let telling = async {
-        while let Some(TimeRequest) = talk.receive().await? {
-            talk.send(&now_micros()).await?;
+    session.send(&PeerInfo { token, mtu, returns_roce: roce.is_some(), offers: test_ports }).await?;
+    let serve_time = async {
+        while let Some(TimeRequest) = session.receive().await? {
+            session.send(&now_micros()).await?;
         }
         Ok(())
     };
     tokio::select! {
-        reported = telling => reported,
-        never = return_all(Some(&echo), token, peer) => match never {},
-        never = return_all(roce.as_ref(), token, peer) => match never {},
+        result = serve_time => result,
+        never = echo_datagrams(Some(&echo), token, peer) => match never {},
+        never = echo_datagrams(roce.as_ref(), token, peer) => match never {},
     }
 }
 
 /// Where the processes of this host listen, and listeners at those places where none does yet.
 async fn open_test_ports(configured: &HostConfig, ip: IpAddr) -> (Vec<TestPort>, Vec<TcpListener>) {
-    let (mut offers, mut listeners) = (Vec::new(), Vec::new());
+    let (mut test_ports, mut listeners) = (Vec::new(), Vec::new());
     for role in &configured.roles {
-        for place in role.endpoints.iter().filter(|place| place.is_tcp) {
-            let at = match &place.address {
+        for endpoint in role.endpoints.iter().filter(|endpoint| endpoint.is_tcp) {
+            let at = match &endpoint.address {
                 HostPort::Ip(address) if !address.ip().is_unspecified() => *address,
-                _ => SocketAddr::new(ip, place.port()),
+                _ => SocketAddr::new(ip, endpoint.port()),
             };
             match TcpListener::bind(at).await {
                 Ok(listener) => listeners.push(listener),
@@ -103,10 +103,10 @@ async fn open_test_ports(configured: &HostConfig, ip: IpAddr) -> (Vec<TestPort>,
                 // `tenfour doctor` says here what is wrong with it.
                 Err(_) => continue,
             }
-            offers.push(TestPort { role: role.name.to_owned(), address: at });
+            test_ports.push(TestPort { role: role.name.to_owned(), address: at });
         }
     }
-    (offers, listeners)
+    (test_ports, listeners)
 }
 
 /// What the clock shows, microseconds since 1970.

@@ -94,8 +94,8 @@ impl DoctorSession {
     pub async fn receive<T: DeserializeOwned>(&mut self) -> Result<Option<T>> {
         let mut chunk = [0; 4096];
         loop {
-            if let Some(side) = self.buffer.iter().position(|byte| *byte == b'\n') {
-                let line: Vec<u8> = self.buffer.drain(..=side).collect();
+            if let Some(newline) = self.buffer.iter().position(|byte| *byte == b'\n') {
+                let line: Vec<u8> = self.buffer.drain(..=newline).collect();
                 return Ok(Some(
                     serde_json::from_slice(&line)
                         .context("failed to parse the peer's message: it may run a different version")?,

@@ -19,21 +19,25 @@ pub(super) const BOUND: &str = "bound";
 
 /// All of them, the reference first. Of the bus there are several, all named [`BOUND`]: the best counts.
 pub(super) fn baselines(options: &Options) -> Result<Vec<Box<dyn Candidate>>, BenchError> {
-    let mut peers: Vec<Box<dyn Candidate>> = vec![Box::new(reference()?)];
+    let mut candidates: Vec<Box<dyn Candidate>> = vec![Box::new(reference()?)];
     if let Some(path) = &options.isa_l {
         let failed = |error: IsaLLoadError| BenchError::IsaL(error.to_string());
-        peers.push(Box::new(IsaLCandidate::new(ISA_L, IsaL::best(path).map_err(failed)?)));
+        candidates.push(Box::new(IsaLCandidate::new(ISA_L, IsaL::best(path).map_err(failed)?)));
         if cfg!(target_arch = "x86_64") {
-            peers.push(Box::new(IsaLCandidate::new(ISA_L_AVX2, IsaL::avx2(path).map_err(failed)?)));
+            candidates.push(Box::new(IsaLCandidate::new(ISA_L_AVX2, IsaL::avx2(path).map_err(failed)?)));
         }
     }
     #[cfg(target_arch = "x86_64")]
     for traffic in crate::kernel::baselines::Traffic::all() {
         for non_temporal in [false, true] {
-            peers.push(Box::new(MemoryBus { traffic, non_temporal, plan: plan(Operation::Reconstruct1) }));
+            candidates.push(Box::new(MemoryBus {
+                traffic,
+                non_temporal,
+                plan: plan(Operation::Reconstruct1),
+            }));
         }
     }
-    Ok(peers)
+    Ok(candidates)
 }
 
 /// It looks at nothing but its own arithmetic: no copies are made for it.

@@ -28,17 +28,17 @@ pub(super) trait Candidate {
 
 /// Those of this machine, fastest first.
 pub(super) fn builtin_candidates() -> Vec<Box<dyn Candidate>> {
-    let mut contenders: Vec<Box<dyn Candidate>> = Vec::new();
+    let mut candidates: Vec<Box<dyn Candidate>> = Vec::new();
     for kernel in kernel::all() {
-        contenders.push(Box::new(BuiltinCodec::new(Arc::new(KernelCodec::new(kernel)))));
+        candidates.push(Box::new(BuiltinCodec::new(Arc::new(KernelCodec::new(kernel)))));
     }
-    contenders.push(Box::new(MatrixProduct::new(kernel::best())));
+    candidates.push(Box::new(MatrixProduct::new(kernel::best())));
     #[cfg(target_arch = "x86_64")]
-    contenders.extend(
+    candidates.extend(
         kernel::baselines::Castagnoli::detect()
             .map(|kernel| Box::new(Crc32cCandidate(kernel)) as Box<dyn Candidate>),
     );
-    contenders
+    candidates
 }
 
 /// The data to read and the parity to write.

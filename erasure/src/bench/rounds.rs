@@ -20,14 +20,14 @@ const BYTES_PER_CLOCK_READ: usize = 4 << 20;
 
 /// Measures; says before each part which one it is.
 pub fn measure(options: &Options, mut progress: impl FnMut(&str)) -> Result<Report, BenchError> {
-    let is_wrong = |bytes: &&usize| **bytes == 0 || !bytes.is_multiple_of(64) || **bytes > SHARD_BYTES_MAX;
-    if let Some(bytes) = options.shard_bytes.iter().find(is_wrong) {
+    let is_invalid = |bytes: &&usize| **bytes == 0 || !bytes.is_multiple_of(64) || **bytes > SHARD_BYTES_MAX;
+    if let Some(bytes) = options.shard_bytes.iter().find(is_invalid) {
         return Err(BenchError::ShardBytes(*bytes));
     }
     let mut candidates = builtin_candidates();
     candidates.extend(baselines(options)?);
     let mut region = Region::new()?;
-    let (mut rows, mut reached) = (Vec::new(), Vec::new());
+    let (mut rows, mut goal_results) = (Vec::new(), Vec::new());
     for shard_bytes in options.shard_bytes.iter().copied() {
         progress(&format!("{shard_bytes}-byte shards: verifying outputs"));
         let mut stripes = region.stripes(shard_bytes);
@@ -39,12 +39,12 @@ pub fn measure(options: &Options, mut progress: impl FnMut(&str)) -> Result<Repo
             rows.extend(
                 samples.entries.iter().map(|entry| Row::new(entry, &samples, shard_bytes, residency)),
             );
-            reached.extend(evaluate_goals(&samples, shard_bytes, residency));
+            goal_results.extend(evaluate_goals(&samples, shard_bytes, residency));
         }
     }
     let order = |row: &Row| Operation::ALL.iter().position(|operation| *operation == row.operation);
     rows.sort_by_key(order);
-    Ok(Report { machine: machine(), rows, goal_results: reached })
+    Ok(Report { machine: machine(), rows, goal_results })
 }
 
 /// Lets the reference encode all stripes, and holds everybody's bytes against the first one.
@@ -110,10 +110,7 @@ fn merge_bus_entries(entries: Vec<Entry>) -> Vec<Entry> {
         let is_same = |other: &&mut Entry| other.kernel == BOUND && other.operation == entry.operation;
         match kept.iter_mut().find(is_same).filter(|_| entry.kernel == BOUND) {
             Some(best) => {
-                best.rates
-                    .iter_mut()
-                    .zip(entry.rates)
-                    .for_each(|(best, measure_rate)| *best = best.max(measure_rate));
+                best.rates.iter_mut().zip(entry.rates).for_each(|(best, rate)| *best = best.max(rate));
             }
             None => kept.push(entry),
         }

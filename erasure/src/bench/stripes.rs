@@ -34,8 +34,8 @@ impl Region {
         let stripes = regions.map(|region| {
             let mut slots = region.chunks_exact_mut(stride_bytes);
             let mut shards: Shards<'_> = std::array::from_fn(|_| {
-                let place = slots.next().unwrap_or_default();
-                place.get_mut(HEADROOM_BYTES..HEADROOM_BYTES + shard_bytes).unwrap_or_default()
+                let slot = slots.next().unwrap_or_default();
+                slot.get_mut(HEADROOM_BYTES..HEADROOM_BYTES + shard_bytes).unwrap_or_default()
             });
             shards.iter_mut().take(DATA_SHARDS).for_each(|shard| fill(shard, &mut state));
             shards

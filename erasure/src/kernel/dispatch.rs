@@ -295,8 +295,8 @@ pub(super) fn places<V: super::vector::Vector>(
     output_pointers
         .iter_mut()
         .zip(outputs.iter_mut())
-        .for_each(|(place, output)| *place = output.as_mut_ptr());
-    let aligned = output_pointers.iter().all(|place| place.addr().is_multiple_of(V::BYTES));
+        .for_each(|(pointer, output)| *pointer = output.as_mut_ptr());
+    let aligned = output_pointers.iter().all(|pointer| pointer.addr().is_multiple_of(V::BYTES));
     (output_pointers, aligned)
 }
 

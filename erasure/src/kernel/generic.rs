@@ -323,8 +323,8 @@ pub(super) unsafe fn update<V: Vector>(
             let change = V::load(old.add(offset)).add(V::load(new.add(offset)));
             let mut row = 0;
             while row < PARITY_SHARDS {
-                let place = parity[row].add(offset);
-                V::load(place).add(change.multiply(factors[row][0])).store(place);
+                let pointer = parity[row].add(offset);
+                V::load(pointer).add(change.multiply(factors[row][0])).store(pointer);
                 row += 1;
             }
             offset += V::BYTES;

@@ -243,8 +243,8 @@ impl<P> Table<P> {
 
     /// Whether what lies there is to be hashed now.
     fn is_due(&self, lanes: usize) -> bool {
-        let Some((nobody_waits, _)) = self.ready.first() else { return false };
-        !nobody_waits || self.ready.len() >= lanes || self.ready.len() + self.running == self.streams.len()
+        let Some((not_awaited, _)) = self.ready.first() else { return false };
+        !not_awaited || self.ready.len() >= lanes || self.ready.len() + self.running == self.streams.len()
     }
 
     /// As many streams as there are lanes, those first for which somebody waits.
@@ -319,13 +319,13 @@ impl<P: AsRef<[u8]>> Shared<P> {
 
     /// Hashes each of them on by [`SLICE_BYTES`], or as far as one of the runs goes.
     fn hash_slice(&self, active: &mut [ActiveStream<P>]) {
-        let begin = Instant::now();
+        let started = Instant::now();
         let (mut bytes, mut steps) = (0, 0);
         while steps < SLICE_BYTES && active.iter().all(|active| !active.run.chunks.is_empty()) {
             let (step, hashed) = self.step(active, SLICE_BYTES - steps);
             (bytes, steps) = (bytes + hashed, steps + step);
         }
-        let nanos = begin.elapsed().as_nanos() as u64;
+        let nanos = started.elapsed().as_nanos() as u64;
         self.counters.hash.add(nanos, nanos);
         self.counters.hash_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
         self.counters.hash_step_bytes.fetch_add(steps as u64, Ordering::Relaxed);

@@ -303,11 +303,11 @@ mod tests {
                 let bytes: Vec<u8> = (0..length).map(|at| (at * 7 % 251) as u8).collect();
                 let geometry = StripeGeometry::new(length).unwrap();
                 let memory = buffer_sizes(geometry).map(|bytes| domain.pool().try_lease(bytes).unwrap());
-                let mut filling = StripeBuilder::new(memory.into(), geometry).unwrap();
-                filling.put(&bytes);
-                assert!(filling.is_full());
+                let mut builder = StripeBuilder::new(memory.into(), geometry).unwrap();
+                builder.put(&bytes);
+                assert!(builder.is_full());
                 let mut etag = etags.begin(length as u64, WITH_MD5);
-                let encoded = filling.encode(id, &*tenfour_erasure::best()).unwrap();
+                let encoded = builder.encode(id, &*tenfour_erasure::best()).unwrap();
                 let submitter = etag.add_stripe(&encoded).unwrap();
                 let stripe = encoded.address(&[TargetId(1); TOTAL_SHARDS], Epoch(1)).unwrap();
                 assert!(submitter.submit(0, &stripe).done().await);

@@ -166,7 +166,7 @@ mod tests {
                 map.targets.insert(TargetId(3 * id + disk), target);
             }
         }
-        let with = |nodes: u32| UnavailableTargets {
+        let with_nodes = |nodes: u32| UnavailableTargets {
             map: &map,
             rejecting: [(TargetId(0), RejectReason::Full)].into(),
             view: HealthView::all_connected(nodes),
@@ -177,9 +177,9 @@ mod tests {
         let targets: Vec<_> =
             (0..14).map(|shard| Some(TargetId(3 * (shard % 6) + 1 + shard / 6 % 2))).collect();
         let targets = targets.try_into().unwrap();
-        let started = with(6);
+        let started = with_nodes(6);
         assert!(started.allows(&targets) && started.has_enough_space());
-        assert!(!with(7).allows(&targets), "a new one would be spread over all seven");
-        assert!(with(7).cap_tolerance(started.min_tolerance()).allows(&targets));
+        assert!(!with_nodes(7).allows(&targets), "a new one would be spread over all seven");
+        assert!(with_nodes(7).cap_tolerance(started.min_tolerance()).allows(&targets));
     }
 }

@@ -72,7 +72,7 @@ impl Placement {
         map: &ClusterMap,
     ) -> Result<(Self, Tolerance), FanoutError> {
         let seed = rand::random();
-        let give_up = Instant::now() + PLACEMENT_TIMEOUT.scaled();
+        let deadline = Instant::now() + PLACEMENT_TIMEOUT.scaled();
         loop {
             for strict in [true, false] {
                 let absent = UnavailableTargets::current(stripe, map, &shared.nodes, strict);
@@ -89,7 +89,7 @@ impl Placement {
             if !absent.has_enough_space() {
                 return Err(absent.full_error());
             }
-            if Instant::now() >= give_up {
+            if Instant::now() >= deadline {
                 return Err(FanoutError::Unavailable(no_placement_reason(map).to_owned()));
             }
             sleep(PLACEMENT_RETRY_INTERVAL).await;
@@ -116,9 +116,10 @@ impl Placement {
                 ShardIndex::all().filter(|index| is_absent(row.slot(*index).target)).collect();
             let excess = row.slots.iter().map(|slot| fill.excess(slot.target)).sum();
             let is_best = absent.is_empty() && excess == 0;
-            if best.as_ref().is_none_or(|(_, fewest, min_tolerance)| {
-                (absent.len(), excess) < (fewest.len(), *min_tolerance)
-            }) {
+            if best
+                .as_ref()
+                .is_none_or(|(_, fewest, best_excess)| (absent.len(), excess) < (fewest.len(), *best_excess))
+            {
                 best = Some((group, absent, excess));
             }
             if is_best {
@@ -127,7 +128,7 @@ impl Placement {
         }
         let (group, mut absent, _) = best?;
         let home = map.row(group)?.slots.each_ref().map(|slot| slot.target);
-        let mut first = home;
+        let mut initial = home;
         let crowded = map.overcrowded_shards(&home, |target| !is_absent(target));
         absent.extend(crowded.into_iter().filter(|index| !is_absent(home[index.get()])));
         let mut placed: Vec<TargetId> = Vec::with_capacity(TOTAL_SHARDS);
@@ -145,10 +146,10 @@ impl Placement {
                 if is_absent(target) || is_at_limit(&placed, target) { 0 } else { fill.free(target) }
             };
             let (_, target) = map.substitutes(&placed, &[index], free_space, seed)?.first().copied()?;
-            first[index.get()] = target;
+            initial[index.get()] = target;
             placed.push(target);
         }
-        Some(Self { group, home, initial: first })
+        Some(Self { group, home, initial })
     }
 
     /// A staging slot for each shard, as far as their nodes have so many; `None` when a node went, or has fewer by now, or a target is late.
@@ -170,11 +171,11 @@ impl Placement {
                 requested.push(node);
             }
         }
-        let mut taking = pin!(credits.acquire_all(&requested));
-        let taken = loop {
+        let mut acquiring = pin!(credits.acquire_all(&requested));
+        let acquired = loop {
             let max_wait = nodes.store_hedge_delay().max(HEALTH_CHECK_INTERVAL);
-            match timeout(max_wait, &mut taking).await {
-                Ok(taken) => break taken.ok()?,
+            match timeout(max_wait, &mut acquiring).await {
+                Ok(acquired) => break acquired.ok()?,
                 Err(_) if Instant::now() >= deadline => return None,
                 Err(_) => {
                     let view = nodes.view();
@@ -186,8 +187,8 @@ impl Placement {
                 }
             }
         };
-        let mut taken = taken.into_iter();
-        Some(has_slot.into_iter().map(|has_slot| if has_slot { taken.next() } else { None }).collect())
+        let mut acquired = acquired.into_iter();
+        Some(has_slot.into_iter().map(|has_slot| if has_slot { acquired.next() } else { None }).collect())
     }
 }
 
@@ -249,11 +250,11 @@ mod tests {
         let capacity = |target: TargetId| if target.0 < 10 { 1000 } else { 1900 };
         let free: Vec<u64> = map.targets.keys().map(|target| capacity(*target)).collect();
         let best = free_capacity(&free).widest_bytes / TOTAL_SHARDS as u64;
-        let [blind, watching] =
+        let [untracked, tracked] =
             [false, true].map(|tracks_fill| count_wide_stripes(&map, capacity, tracks_fill));
         assert!(
-            watching > best * 9 / 10 && watching <= best,
-            "{watching} of {best}, and {blind} without a look"
+            tracked > best * 9 / 10 && tracked <= best,
+            "{tracked} of {best}, and {untracked} without a look"
         );
     }
 

@@ -59,8 +59,8 @@ impl Fanout<'_> {
 
     /// How often a shard was written, but to targets that turned out to be full: of those each is asked once.
     pub(super) fn attempt_count(&self, index: ShardIndex) -> usize {
-        let refusing = self.shared.nodes.rejecting_targets();
-        let counts = |target| refusing.get(&target) != Some(&RejectReason::Full);
+        let rejecting = self.shared.nodes.rejecting_targets();
+        let counts = |target| rejecting.get(&target) != Some(&RejectReason::Full);
         self.attempts.iter().filter(|attempt| attempt.index == index && counts(attempt.target)).count()
     }
 

@@ -94,8 +94,8 @@ impl Gather {
         if self.excluded_parity.contains(&index) {
             return false;
         }
-        let available = self.map.holders(&self.row, index).chain(self.repaired_home(index));
-        available.filter(|target| !self.lacks_copy(index, *target)).any(|target| {
+        let holders = self.map.holders(&self.row, index).chain(self.repaired_home(index));
+        holders.filter(|target| !self.lacks_copy(index, *target)).any(|target| {
             let node = self.map.node_of(target).and_then(|node| self.map.nodes.get(&node));
             node.is_some_and(|node| node.state == NodeState::Up)
         })
@@ -111,10 +111,10 @@ impl Gather {
                 self.map = map;
             }
         } else {
-            let hoped_for = ShardIndex::all()
+            let reachable_shards = ShardIndex::all()
                 .filter(|index| !self.shards[index.get()].failed || self.may_come_back(*index))
                 .count();
-            if hoped_for < DATA_SHARDS || Instant::now() >= until {
+            if reachable_shards < DATA_SHARDS || Instant::now() >= until {
                 return false;
             }
             // What comes meanwhile may be enough. A refusal does not end the pause: who is busy would be asked again at once, and refuse again.

@@ -108,13 +108,13 @@ fn union(a: &Range<usize>, b: &Range<usize>) -> Range<usize> {
 /// as possible beyond those needed anyway.
 pub(super) fn next(needs: &[ShardRange], shards: &[ShardState; TOTAL_SHARDS]) -> FetchPlan {
     let missing = || needs.iter().filter(|need| !shards[need.index.get()].holds(&need.blocks));
-    let unasked = |need: &&ShardRange| {
+    let needs_request = |need: &&ShardRange| {
         !shards[need.index.get()].is_lost() && !shards[need.index.get()].expects(&need.blocks)
     };
     let Some((range, lost)) = covering_range(missing().filter(|need| shards[need.index.get()].is_lost()))
     else {
         return FetchPlan::Fetch(
-            missing().filter(unasked).map(|need| (need.index, need.blocks.clone())).collect(),
+            missing().filter(needs_request).map(|need| (need.index, need.blocks.clone())).collect(),
         );
     };
     let need_of = |index: ShardIndex| missing().find(|need| need.index == index);
@@ -139,7 +139,7 @@ pub(super) fn next(needs: &[ShardRange], shards: &[ShardState; TOTAL_SHARDS]) ->
                 fetches.push((index, union(&need.blocks, &range)));
                 sources += 1;
             }
-            Some(need) if unasked(&need) => fetches.push((index, need.blocks.clone())),
+            Some(need) if needs_request(&need) => fetches.push((index, need.blocks.clone())),
             None if sources < DATA_SHARDS => {
                 fetches.push((index, range.clone()));
                 sources += 1;
@@ -162,8 +162,8 @@ pub(super) fn next(needs: &[ShardRange], shards: &[ShardState; TOTAL_SHARDS]) ->
             fetches.push((index, requested));
         }
     }
-    let is_hopeful = lost.iter().all(|index| !shards[index.get()].failed);
-    if sources >= DATA_SHARDS || is_hopeful { FetchPlan::Fetch(fetches) } else { FetchPlan::Impossible }
+    let may_arrive = lost.iter().all(|index| !shards[index.get()].failed);
+    if sources >= DATA_SHARDS || may_arrive { FetchPlan::Fetch(fetches) } else { FetchPlan::Impossible }
 }
 
 #[cfg(test)]

@@ -101,8 +101,8 @@ impl EncryptedPackages {
         self.requested -= requested.len();
         self.skipped = 0;
         // Who takes long over a few bytes does not hold whole packages.
-        let is_little = requested.len() < plain.len() / 2;
-        Ok(if is_little {
+        let is_small = requested.len() < plain.len() / 2;
+        Ok(if is_small {
             Bytes::copy_from_slice(plain.get(requested).unwrap_or_default())
         } else {
             plain.slice(requested)

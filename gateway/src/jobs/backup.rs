@@ -227,16 +227,16 @@ impl Writer<'_> {
             chunks: 0,
             bytes: 0,
         };
-        let mut waiting = Vec::new();
+        let mut pending = Vec::new();
         loop {
             let chunk = export.next().await?;
             let is_end = chunk.is_none();
             let chunk = chunk.unwrap_or_default();
             part.bytes += chunk.len() as u64;
-            waiting.extend_from_slice(&chunk);
-            while waiting.len() >= CHUNK_BYTES_MAX || (is_end && !waiting.is_empty()) {
-                let rest = waiting.split_off(waiting.len().min(CHUNK_BYTES_MAX));
-                let content = std::mem::replace(&mut waiting, rest);
+            pending.extend_from_slice(&chunk);
+            while pending.len() >= CHUNK_BYTES_MAX || (is_end && !pending.is_empty()) {
+                let rest = pending.split_off(pending.len().min(CHUNK_BYTES_MAX));
+                let content = std::mem::replace(&mut pending, rest);
                 let time = self.rate_limit.map(|rate_limit| {
                     Duration::from_secs_f64(content.len() as f64 / rate_limit.max(1) as f64)
                 });
@@ -262,10 +262,10 @@ impl Writer<'_> {
         let geometry = StripeGeometry::new(sealed.len()).ok_or(SealError::TooLong)?;
         let memory =
             shared.memory.take(&buffer_sizes(geometry)).await.map_err(|error| store_error(&error))?;
-        let mut filling = StripeBuilder::new(memory, geometry)
+        let mut builder = StripeBuilder::new(memory, geometry)
             .ok_or_else(|| BackupError::Store("no buffer is available".to_owned()))?;
-        filling.put(&sealed);
-        let encoded = filling.encode_yielding(stripe, &*shared.codec).await;
+        builder.put(&sealed);
+        let encoded = builder.encode_yielding(stripe, &*shared.codec).await;
         let encoded = encoded.map_err(|error| store_error(&error))?;
         fan_out(shared, encoded, |_| {}).await.map_err(|error| store_error(&error))?;
         Ok(())

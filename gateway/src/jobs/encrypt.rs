@@ -158,8 +158,9 @@ impl Gateway {
             parts.push((head.manifest.size, head.manifest.checksums.clone()));
         }
         while more {
-            let of = (source, head.attributes.id);
-            let page = reading::parts(self, access, &key, of, after, LIST_KEYS_MAX as u32).await?;
+            let source_version = (source, head.attributes.id);
+            let page =
+                reading::parts(self, access, &key, source_version, after, LIST_KEYS_MAX as u32).await?;
             (after, more) = (page.parts.last().map_or(after, |part| part.number), page.has_more);
             parts.extend(page.parts.into_iter().map(|part| (part.size, part.checksums)));
         }

@@ -79,17 +79,17 @@ struct LifecycleScanner {
 
 impl LifecycleScanner {
     async fn run(&self) {
-        let (mut known, mut followed) = (Vec::new(), FuturesUnordered::new());
+        let (mut known, mut group_tasks) = (Vec::new(), FuturesUnordered::new());
         loop {
             for group in self.gateway.metadata().index_groups() {
                 if !known.contains(&group) {
                     known.push(group);
-                    followed.push(self.run_group(group));
+                    group_tasks.push(self.run_group(group));
                 }
             }
             // Others come by splits.
             tokio::select! {
-                Some(()) = followed.next() => {}
+                Some(()) = group_tasks.next() => {}
                 () = sleep(POLL_INTERVAL_RANGE.1.scaled()) => {}
             }
         }
@@ -117,7 +117,7 @@ impl LifecycleScanner {
     /// Goes through the group's rows, when that is due and this gateway's part.
     async fn scan_if_due(&self, group: MetaGroupId, stall: &mut StallDetector) -> Result<(), RoundError> {
         // Closed with the gateway only.
-        let Ok(_turn) = self.permits.acquire().await else { return Ok(()) };
+        let Ok(_permit) = self.permits.acquire().await else { return Ok(()) };
         let now_ms = self.time(group).await?;
         // The local clock only prompts an update, which the next poll sees.
         if now_ms < midnight_before(tenfour_ops::now_ms(), self.day) {
@@ -126,16 +126,17 @@ impl LifecycleScanner {
         if now_ms == 0 {
             return Ok(());
         }
-        let (known, midnight_ms) = (self.progress(group).await?, midnight_before(now_ms, self.day));
-        if known.is_done && known.midnight_ms >= midnight_ms {
+        let (saved, midnight_ms) = (self.progress(group).await?, midnight_before(now_ms, self.day));
+        if saved.is_done && saved.midnight_ms >= midnight_ms {
             return Ok(());
         }
         let is_assigned = self.gateway.is_assigned(group).await?;
-        if !is_assigned && !stall.is_stalled(&known, Instant::now(), self.takeover_timeout()) {
+        if !is_assigned && !stall.is_stalled(&saved, Instant::now(), self.takeover_timeout()) {
             return Ok(());
         }
-        let begins = known.is_done || known.midnight_ms == 0;
-        let progress = if begins { LifecycleRound { midnight_ms, ..Default::default() } } else { known };
+        let is_new_round = saved.is_done || saved.midnight_ms == 0;
+        let progress =
+            if is_new_round { LifecycleRound { midnight_ms, ..Default::default() } } else { saved };
         Round::new(self, group, is_assigned, now_ms, progress).run().await
     }
 
@@ -177,11 +178,11 @@ struct StallDetector(Option<(LifecycleRound, Instant)>);
 
 impl StallDetector {
     /// Whether the round is where it was so long ago.
-    fn is_stalled(&mut self, known: &LifecycleRound, now: Instant, timeout: Duration) -> bool {
+    fn is_stalled(&mut self, progress: &LifecycleRound, now: Instant, timeout: Duration) -> bool {
         match &self.0 {
-            Some((stall, since)) if stall == known => now - *since >= timeout,
+            Some((previous, since)) if previous == progress => now - *since >= timeout,
             _ => {
-                self.0 = Some((known.clone(), now));
+                self.0 = Some((progress.clone(), now));
                 false
             }
         }
@@ -198,7 +199,7 @@ mod tests {
             (StallDetector::default(), Duration::from_secs(900), Instant::now());
         let round = LifecycleRound { midnight_ms: 1, ..LifecycleRound::default() };
         let moved = LifecycleRound { rows: 7, ..round.clone() };
-        for (known, seconds, stands) in [
+        for (progress, seconds, is_stalled) in [
             (&round, 0, false),
             (&round, 899, false),
             (&moved, 900, false),
@@ -206,8 +207,8 @@ mod tests {
             (&moved, 1800, true),
         ] {
             assert_eq!(
-                stall.is_stalled(known, started + Duration::from_secs(seconds), timeout),
-                stands,
+                stall.is_stalled(progress, started + Duration::from_secs(seconds), timeout),
+                is_stalled,
                 "{seconds}"
             );
         }

@@ -110,7 +110,7 @@ impl Gateway {
 
     /// Stores the small objects of a metadata group again for which that is worth it, and there are enough; how many.
     pub async fn repack(&self, group: MetaGroupId) -> Result<usize, MetadataError> {
-        let mut loads: BTreeMap<u32, Vec<Repackable>> = BTreeMap::new();
+        let mut batches: BTreeMap<u32, Vec<Repackable>> = BTreeMap::new();
         let (mut after, mut moved) = (None, 0);
         loop {
             let started = Instant::now();
@@ -126,7 +126,7 @@ impl Gateway {
             let RepackPage { candidates: found, after: next } = page;
             for object in found {
                 // Of like lengths, so that none is long for its stripe.
-                let batch = loads.entry(object.extent.bytes.next_power_of_two()).or_default();
+                let batch = batches.entry(object.extent.bytes.next_power_of_two()).or_default();
                 batch.push(object);
                 if is_full(batch.iter().map(|object| object.extent.bytes as usize)) {
                     moved += self.repack_batch(group, batch).await;
@@ -162,9 +162,9 @@ impl Gateway {
             *batch = objects;
             return 0;
         }
-        let handle = self.packer.write_together(group, small);
-        let moving = objects.into_iter().zip(handle).map(|(object, handle)| async move {
-            let moved = self.rebind(&object, handle).await;
+        let handles = self.packer.write_together(group, small);
+        let moving = objects.into_iter().zip(handles).map(|(object, handles)| async move {
+            let moved = self.rebind(&object, handles).await;
             moved.inspect_err(|error| log_skipped(&object, error)).is_ok()
         });
         join_all(moving).await.into_iter().filter(|moved| *moved).count()
@@ -196,8 +196,9 @@ impl Gateway {
             return Err(RepackError::Changed);
         }
         // What memory has damaged since it was verified is not to last.
-        let known = reading.manifest.checksums.iter().find(|known| known.kind == ChecksumKind::Crc64Nvme);
-        let is_same = known.is_none_or(|known| known.value == crc64(&small.bytes).to_be_bytes());
+        let checksum =
+            reading.manifest.checksums.iter().find(|checksum| checksum.kind == ChecksumKind::Crc64Nvme);
+        let is_same = checksum.is_none_or(|checksum| checksum.value == crc64(&small.bytes).to_be_bytes());
         if is_same { Ok(small) } else { Err(RepackError::Changed) }
     }
 

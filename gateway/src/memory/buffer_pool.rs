@@ -93,13 +93,13 @@ mod tests {
         first.space(60).fill(7);
         first.advance(60);
         assert_eq!((first.space(60).len(), first.filled()), (40, &[7; 60][..]));
-        let place = first.filled().as_ptr();
+        let address = first.filled().as_ptr();
         drop(first);
         let mut second = pool.take(90);
         assert!(second.filled().is_empty());
         second.space(2).fill(1);
         second.advance(2);
-        assert_eq!((second.filled(), second.filled().as_ptr()), (&[1, 1][..], place));
+        assert_eq!((second.filled(), second.filled().as_ptr()), (&[1, 1][..], address));
     }
 
     #[test]

@@ -80,15 +80,16 @@ impl Credits {
                 return Err(NodeUnavailable);
             }
             for node in nodes {
-                if let Some(NodeCredits { link_state: LinkState::Dormant(rest), .. }) = table.nodes.get(node)
+                if let Some(NodeCredits { link_state: LinkState::Dormant(dormancy), .. }) =
+                    table.nodes.get(node)
                 {
-                    rest.wake();
+                    dormancy.wake();
                 }
             }
             (table.queue.join(nodes, grant), table.serve(self, nodes.to_vec()))
         };
         deliver(served);
-        let _turn = QueueGuard { credits: self, number };
+        let _guard = QueueGuard { credits: self, number };
         granted.await.map_err(|_| NodeUnavailable)
     }
 
@@ -113,14 +114,14 @@ impl Credits {
     }
 
     /// A node has no connection from now on until its slots are wanted. `false`, and nothing changes, when somebody waits for them.
-    pub(super) fn set_dormant(&self, node: NodeId, rest: &Arc<Dormancy>) -> bool {
+    pub(super) fn set_dormant(&self, node: NodeId, dormancy: &Arc<Dormancy>) -> bool {
         let mut table = self.table.lock();
         if table.queue.first(node).is_some() {
             return false;
         }
         let slots: usize = table.nodes.get(&node).map_or(0, |known| known.slots);
-        let at = LinkState::Dormant(Arc::clone(rest));
-        table.nodes.insert(node, NodeCredits { link_state: at, slots, free: VecDeque::new() });
+        let link_state = LinkState::Dormant(Arc::clone(dormancy));
+        table.nodes.insert(node, NodeCredits { link_state, slots, free: VecDeque::new() });
         true
     }
 
@@ -142,7 +143,7 @@ impl Credits {
             }
             table.nodes.remove(&node);
             let mut changed = Vec::new();
-            while let Some(waiting) = table.queue.first(node).and_then(|turn| table.queue.leave(turn)) {
+            while let Some(waiting) = table.queue.first(node).and_then(|ticket| table.queue.leave(ticket)) {
                 changed.extend(waiting.nodes);
             }
             table.serve(self, changed)
@@ -199,12 +200,12 @@ impl Table {
     fn serve(&mut self, owner: &Arc<Credits>, mut changed: Vec<NodeId>) -> Vec<Allocation> {
         let mut served = Vec::new();
         while let Some(node) = changed.pop() {
-            let Some((turn, nodes)) = self.queue.ready_at(node) else { continue };
+            let Some((ticket, nodes)) = self.queue.ready_at(node) else { continue };
             let credits = take(&mut self.nodes, nodes, owner);
             if credits.is_none() && self.has_slots_for(nodes) {
                 continue;
             }
-            if let Some(waiting) = self.queue.leave(turn) {
+            if let Some(waiting) = self.queue.leave(ticket) {
                 served.extend(credits.map(|credits| (waiting.waiter, credits)));
                 changed.extend(waiting.nodes);
             }
@@ -364,23 +365,23 @@ mod tests {
     #[tokio::test]
     async fn acquire_wakes_dormant_node() {
         let credits = Arc::new(Credits::default());
-        let rest = Arc::new(Dormancy::new(&Arc::default()));
+        let dormancy = Arc::new(Dormancy::new(&Arc::default()));
         open(&credits, 2, 1).await;
-        rest.enter();
-        assert!(credits.set_dormant(NodeId(1), &rest));
+        dormancy.enter();
+        assert!(credits.set_dormant(NodeId(1), &dormancy));
         let mut both = Box::pin(credits.acquire_all(&[NodeId(1), NodeId(2)]));
         assert!(poll!(&mut both).is_pending());
-        assert!(poll!(pin!(rest.woken())).is_ready(), "it is to be connected");
+        assert!(poll!(pin!(dormancy.woken())).is_ready(), "it is to be connected");
         let link = open(&credits, 1, 1).await;
         assert_eq!(both.await.unwrap().len(), 2);
 
         let held = credits.acquire_all(&[NodeId(1)]).await.unwrap();
         let mut waiting = Box::pin(credits.acquire_all(&[NodeId(1)]));
         assert!(poll!(&mut waiting).is_pending());
-        assert!(!credits.set_dormant(NodeId(1), &rest), "somebody waits for it");
+        assert!(!credits.set_dormant(NodeId(1), &dormancy), "somebody waits for it");
         drop(held);
         drop(waiting.await.unwrap());
-        assert!(credits.set_dormant(NodeId(1), &rest));
+        assert!(credits.set_dormant(NodeId(1), &dormancy));
         assert_eq!(credits.slots_of(NodeId(1)), 1);
         credits.close(&link);
         let mut one = pin!(credits.acquire_all(&[NodeId(1)]));

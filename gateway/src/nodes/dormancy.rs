@@ -49,11 +49,11 @@ impl Dormancy {
 
     /// It is connected, or cannot be. Whether it had rested.
     pub(super) fn leave(&self) -> bool {
-        let rested: bool = std::mem::replace(&mut *self.state.lock(), State::Awake) != State::Awake;
-        if rested {
+        let was_dormant: bool = std::mem::replace(&mut *self.state.lock(), State::Awake) != State::Awake;
+        if was_dormant {
             self.dormant_count.fetch_sub(1, Ordering::Relaxed);
         }
-        rested
+        was_dormant
     }
 
     /// Has it connected, if it rests.
@@ -92,20 +92,20 @@ mod tests {
     #[tokio::test]
     async fn node_stays_dormant_until_woken_and_connected() {
         let dormant_count = Arc::new(AtomicUsize::new(0));
-        let rest = Dormancy::new(&dormant_count);
-        rest.wake();
-        assert!(!rest.is_dormant() && poll!(pin!(rest.woken())).is_ready(), "it does not rest");
-        rest.enter();
-        rest.enter();
+        let dormancy = Dormancy::new(&dormant_count);
+        dormancy.wake();
+        assert!(!dormancy.is_dormant() && poll!(pin!(dormancy.woken())).is_ready(), "it does not rest");
+        dormancy.enter();
+        dormancy.enter();
         assert_eq!(dormant_count.load(Ordering::Relaxed), 1);
-        let mut woken = pin!(rest.woken());
-        assert!(poll!(&mut woken).is_pending() && !rest.is_late(Duration::ZERO));
-        rest.wake();
-        rest.wake();
-        assert!(poll!(&mut woken).is_ready() && rest.is_dormant());
+        let mut woken = pin!(dormancy.woken());
+        assert!(poll!(&mut woken).is_pending() && !dormancy.is_late(Duration::ZERO));
+        dormancy.wake();
+        dormancy.wake();
+        assert!(poll!(&mut woken).is_ready() && dormancy.is_dormant());
         sleep(Duration::from_millis(2)).await;
-        assert!(rest.is_late(Duration::from_millis(1)) && !rest.is_late(Duration::from_secs(60)));
-        assert!(rest.leave() && !rest.leave() && !rest.is_dormant());
+        assert!(dormancy.is_late(Duration::from_millis(1)) && !dormancy.is_late(Duration::from_secs(60)));
+        assert!(dormancy.leave() && !dormancy.leave() && !dormancy.is_dormant());
         assert_eq!(dormant_count.load(Ordering::Relaxed), 0);
     }
 }

@@ -36,14 +36,14 @@ impl DiskFill {
     pub(crate) fn from_statuses<'a>(targets: impl Iterator<Item = &'a TargetStatus> + Clone) -> Self {
         let known = targets.filter(|target| target.healthy && target.capacity_bytes > 0);
         let sum = |bytes: fn(&TargetStatus) -> u64| known.clone().map(bytes).fold(0, u64::saturating_add);
-        let parts = |used: u64, capacity: u64| {
+        let units = |used: u64, capacity: u64| {
             (u128::from(used) * u128::from(FILL_UNITS) / u128::from(capacity.max(1))).min(FILL_UNITS.into())
                 as u64
         };
-        let of_all = parts(sum(|target| target.used_bytes), sum(|target| target.capacity_bytes));
-        let used = known.map(|target| (target.target, parts(target.used_bytes, target.capacity_bytes)));
+        let average = units(sum(|target| target.used_bytes), sum(|target| target.capacity_bytes));
+        let used = known.map(|target| (target.target, units(target.used_bytes, target.capacity_bytes)));
         let fuller =
-            used.clone().map(|(id, used)| (id, used.saturating_sub(of_all + TOLERATED_EXCESS_UNITS)));
+            used.clone().map(|(id, used)| (id, used.saturating_sub(average + TOLERATED_EXCESS_UNITS)));
         Self {
             free: used.map(|(id, used)| (id, (FILL_UNITS - used).max(1))).collect(),
             fuller: fuller.filter(|(_, more)| *more > 0).collect(),
@@ -70,15 +70,15 @@ pub(super) async fn watch(nodes: Nodes, metadata: Metadata) {
         sleep(MIN_REFRESH_INTERVAL.scaled()).await;
         // Gateways that were started together do not ask together.
         let max_wait: Duration = REFRESH_INTERVAL - MIN_REFRESH_INTERVAL;
-        let rest: Duration = max_wait / 2 + jitter(max_wait / 2, rand::random());
-        let _ = timeout(rest.scaled(), nodes.shared.disk_full.notified()).await;
+        let delay: Duration = max_wait / 2 + jitter(max_wait / 2, rand::random());
+        let _ = timeout(delay.scaled(), nodes.shared.disk_full.notified()).await;
     }
 }
 
 /// While the cluster is upgraded its whole status has to do, which is many times as long.
 async fn fetch(metadata: &Metadata) -> Option<DiskFill> {
-    let is_understood: bool = CLUSTER_QUERIES.level_of(&ClusterQuery::Targets) <= metadata.level();
-    let query = if is_understood { ClusterQuery::Targets } else { ClusterQuery::Status };
+    let is_supported: bool = CLUSTER_QUERIES.level_of(&ClusterQuery::Targets) <= metadata.level();
+    let query = if is_supported { ClusterQuery::Targets } else { ClusterQuery::Status };
     match metadata.cluster_query(query).await.ok()? {
         ClusterResponse::Targets(targets) => Some(DiskFill::from_statuses(targets.iter())),
         ClusterResponse::Status(status) => Some(DiskFill::from_statuses(status.targets.values().flatten())),

@@ -98,7 +98,7 @@ pub(crate) enum Waiter {
 
 /// How long an answer took, and to what.
 pub(super) enum ResponseLatency {
-    PendingStore(Duration),
+    Store(Duration),
     Fetch(Duration),
     Other,
 }
@@ -224,9 +224,9 @@ impl Link {
 
     /// Asks the node something, and waits for what it says.
     pub(crate) async fn call(&self, message: impl FnOnce(u32) -> ToNode) -> Result<FromNode, NodeError> {
-        let (response, complete_request) = oneshot::channel();
+        let (response, receiver) = oneshot::channel();
         self.send_request(RequestKind::Node, Waiter::Call(response), message)?;
-        complete_request.await.map_err(|_| NodeError::Disconnected)
+        receiver.await.map_err(|_| NodeError::Disconnected)
     }
 
     /// Asks for a sign of life, unless that was done already.
@@ -290,7 +290,7 @@ impl Link {
         let result = result.map(|()| Stored(())).map_err(NodeError::Rejected);
         let urgent = result.is_err();
         store.inbox.deliver(StoreResponse { tag: store.tag, result }, urgent);
-        ResponseLatency::PendingStore(store.since.elapsed())
+        ResponseLatency::Store(store.since.elapsed())
     }
 
     /// The answer to a request.
@@ -330,7 +330,9 @@ impl Link {
     /// Lets go of a fetch and its memory before the node has answered: a planted bug, and nobody else, does that.
     pub(crate) fn release_fetch_early(&self, inbox: &Arc<Inbox<FetchResponse>>, tag: usize) {
         let matches = |pending: &mut PendingRequest| match &pending.waiter {
-            Waiter::Fetch { inbox: of, tag: number, .. } => Arc::ptr_eq(of, inbox) && *number == tag,
+            Waiter::Fetch { inbox: pending_inbox, tag: number, .. } => {
+                Arc::ptr_eq(pending_inbox, inbox) && *number == tag
+            }
             _ => false,
         };
         let mut state = self.state.lock();

@@ -81,11 +81,11 @@ impl HealthView {
     /// Whether a target of a node is worth asking first. When more nodes are slow than a stripe can lose, and more than a third, it is not
     /// they who are.
     pub(crate) fn is_ready(&self, node: NodeId, target: TargetId) -> bool {
-        let seen: &HealthSnapshot = &self.0;
-        let is_late =
-            seen.late.binary_search(&node).is_ok() || seen.late_targets.binary_search(&target).is_ok();
-        let slow_max = PARITY_SHARDS.max(seen.connected.len() / 3);
-        self.is_connected(node) && (!is_late || seen.slow_nodes > slow_max)
+        let snapshot: &HealthSnapshot = &self.0;
+        let is_late = snapshot.late.binary_search(&node).is_ok()
+            || snapshot.late_targets.binary_search(&target).is_ok();
+        let slow_max = PARITY_SHARDS.max(snapshot.connected.len() / 3);
+        self.is_connected(node) && (!is_late || snapshot.slow_nodes > slow_max)
     }
 
     /// So many nodes, by their numbers from 0 on.
@@ -173,11 +173,11 @@ impl Nodes {
 
     pub(crate) fn ready_count(&self) -> usize {
         let down_after: Duration = self.shared.config.down_after;
-        let responses = |peer: &&Arc<Peer>| match peer.link() {
+        let is_responsive = |peer: &&Arc<Peer>| match peer.link() {
             Some(link) => !link.late(down_after, true).node,
             None => peer.dormancy().is_dormant() && !peer.dormancy().is_late(down_after),
         };
-        self.shared.peers.read().values().filter(responses).count()
+        self.shared.peers.read().values().filter(is_responsive).count()
     }
 
     /// Has the nodes connected that a stripe's shards are read from, if some rest, and waits for them, but not for long.
@@ -240,10 +240,10 @@ impl Nodes {
             return compute();
         }
         // Who comes meanwhile waits for what this one sees.
-        let mut seen = self.shared.cached_views[slot].lock();
-        match &*seen {
+        let mut snapshot = self.shared.cached_views[slot].lock();
+        match &*snapshot {
             Some((since, view)) if since.elapsed() < VIEW_CACHE_TTL => view.clone(),
-            _ => seen.insert((Instant::now(), compute())).1.clone(),
+            _ => snapshot.insert((Instant::now(), compute())).1.clone(),
         }
     }
 
@@ -371,13 +371,13 @@ mod tests {
     #[test]
     fn late_nodes_are_avoided_unless_too_many_are_late() {
         let avoids = |nodes: u32, late: u32| {
-            let seen = HealthSnapshot {
+            let snapshot = HealthSnapshot {
                 connected: (0..nodes).map(NodeId).collect(),
                 late: (0..late).map(NodeId).collect(),
                 slow_nodes: late as usize,
                 ..HealthSnapshot::default()
             };
-            let view = HealthView(Arc::new(seen));
+            let view = HealthView(Arc::new(snapshot));
             !view.is_ready(NodeId(0), TargetId(0))
         };
         assert!(avoids(14, 4) && !avoids(14, 5));

@@ -46,17 +46,17 @@ impl Outstanding {
 
     pub(super) fn record_response(&mut self, kind: RequestKind, now: Instant) {
         self.last_response = Some(now);
-        if let Some(debt) = self.pending.get_mut(&kind) {
-            debt.since = now;
+        if let Some(pending) = self.pending.get_mut(&kind) {
+            pending.since = now;
         }
         self.cancel(kind);
     }
 
     /// One answer less is expected.
     pub(super) fn cancel(&mut self, kind: RequestKind) {
-        if let Some(debt) = self.pending.get_mut(&kind) {
-            debt.count -= 1;
-            if debt.count == 0 {
+        if let Some(pending) = self.pending.get_mut(&kind) {
+            pending.count -= 1;
+            if pending.count == 0 {
                 self.pending.remove(&kind);
             }
         }
@@ -64,8 +64,8 @@ impl Outstanding {
 
     /// Whether nothing at all has come for so long, though something was asked.
     pub(super) fn is_silent(&self, after: Duration, now: Instant) -> bool {
-        let is_pending = |debt: &PendingCount| now.duration_since(debt.since) >= after;
-        self.pending.values().any(|debt| is_pending(debt) && Some(debt.since) >= self.last_response)
+        let is_overdue = |pending: &PendingCount| now.duration_since(pending.since) >= after;
+        self.pending.values().any(|pending| is_overdue(pending) && Some(pending.since) >= self.last_response)
     }
 
     /// Who has been silent for so long; what is owed for stores counts only with `stores`. The node is, when nothing at all was
@@ -73,18 +73,18 @@ impl Outstanding {
     pub(super) fn late(&self, after: Duration, stores: bool, now: Instant) -> Late {
         let mut late = Late::default();
         let mut used_slots = 0;
-        for (kind, debt) in &self.pending {
+        for (kind, pending) in &self.pending {
             let is_store = matches!(kind, RequestKind::Store(_));
-            if now.duration_since(debt.since) < after || (is_store && !stores) {
+            if now.duration_since(pending.since) < after || (is_store && !stores) {
                 continue;
             }
-            late.node |= Some(debt.since) >= self.last_response;
+            late.node |= Some(pending.since) >= self.last_response;
             match kind {
                 RequestKind::Store(target) | RequestKind::Fetch(target) => late.targets.push(*target),
                 RequestKind::Node => {}
             }
             if is_store {
-                used_slots += debt.count;
+                used_slots += pending.count;
             }
         }
         late.node |= used_slots > 0 && used_slots >= self.slots;

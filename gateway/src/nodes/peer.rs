@@ -70,11 +70,11 @@ impl Peer {
     /// It needs no connection until somebody wants one. `false` when somebody does now.
     fn try_go_dormant(&self, credits: &Credits) -> bool {
         self.dormancy.enter();
-        let starts_dormant: bool = credits.set_dormant(self.id, &self.dormancy);
-        if !starts_dormant {
+        let is_dormant: bool = credits.set_dormant(self.id, &self.dormancy);
+        if !is_dormant {
             self.dormancy.leave();
         }
-        starts_dormant
+        is_dormant
     }
 
     fn endpoints(&self) -> Vec<String> {
@@ -134,7 +134,7 @@ impl PeerContext {
 }
 
 async fn keep_connected(peer: Arc<Peer>, shared: Weak<Shared>) {
-    let mut pauses = Backoff::new(RECONNECT_BACKOFF_RANGE.0, RECONNECT_BACKOFF_RANGE.1);
+    let mut backoff = Backoff::new(RECONNECT_BACKOFF_RANGE.0, RECONNECT_BACKOFF_RANGE.1);
     let Some(context) = PeerContext::new(&peer, &shared) else { return };
     let mut paths = Paths::new(peer.id, context.link_offset, context.upgrade_interval);
     drop(context);
@@ -148,7 +148,7 @@ async fn keep_connected(peer: Arc<Peer>, shared: Weak<Shared>) {
         let Some(context) = PeerContext::new(&peer, &shared) else { return };
         match paths.connect(&peer.endpoints(), &context.domain, &context.hello).await {
             Ok(connected) => {
-                pauses.reset();
+                backoff.reset();
                 let mut next = Some(connected);
                 while let Some(connected) = next {
                     next = serve(&peer, &context, &shared, &mut paths, connected).await;
@@ -163,7 +163,7 @@ async fn keep_connected(peer: Arc<Peer>, shared: Weak<Shared>) {
         }
         drop(context);
         if !peer.dormancy.is_dormant() {
-            sleep(pauses.next_delay(rand::random())).await;
+            sleep(backoff.next_delay(rand::random())).await;
         }
     }
 }
@@ -285,7 +285,7 @@ async fn wait_until_unresponsive(link: &Link, down_after: Duration) {
 
 /// Lets a connection that was replaced answer what it was asked, for as long as a request may take and anything comes.
 async fn retire(link: Arc<Link>, listening: impl Future<Output = String>, down_after: Duration) {
-    let responded = async {
+    let drained = async {
         // Whoever was granted a credit of it before it was replaced may still be about to use it.
         sleep(RETIRE_POLL_INTERVAL).await;
         while !link.is_idle() && !link.is_silent(down_after) {
@@ -295,7 +295,7 @@ async fn retire(link: Arc<Link>, listening: impl Future<Output = String>, down_a
     };
     tokio::select! {
         _ = listening => {}
-        () = responded => {}
+        () = drained => {}
         () = sleep(RETIRE_TIMEOUT.scaled()) => {}
     }
     link.fail();
@@ -312,11 +312,11 @@ async fn listen(link: Arc<Link>, credits: Arc<Credits>, shared: Weak<Shared>) ->
             }
             Err(error) => return error.to_string(),
         };
-        let responded = match FromNode::from_bytes(&message) {
+        let latency = match FromNode::from_bytes(&message) {
             Ok(FromNode::Stored { slot, result, next }) => {
-                let responded = link.complete_store(slot, result);
+                let latency = link.complete_store(slot, result);
                 credits.put(&link, slot, next);
-                responded
+                latency
             }
             Ok(
                 message @ (FromNode::Fetched { request, .. }
@@ -331,8 +331,8 @@ async fn listen(link: Arc<Link>, credits: Arc<Credits>, shared: Weak<Shared>) ->
             Err(error) => return error.to_string(),
         };
         let Some(shared) = shared.upgrade() else { return "the gateway is shutting down".to_owned() };
-        match responded {
-            ResponseLatency::PendingStore(took) => shared.config.stores.record(took),
+        match latency {
+            ResponseLatency::Store(took) => shared.config.stores.record(took),
             ResponseLatency::Fetch(took) => shared.config.fetches.record(took),
             ResponseLatency::Other => {}
         }

@@ -42,7 +42,7 @@ impl BatchTimer {
     pub(super) fn wait_until(&self, waiting: usize, now: Instant) -> Option<Instant> {
         let until = match (self.newest, self.linger) {
             (Some((_, started)), _) => started + (LATE_FACTOR * self.typical_latency).min(LATE_AFTER_MAX),
-            (None, Some((linger, until))) if waiting < linger => until,
+            (None, Some((expected, until))) if waiting < expected => until,
             _ => return None,
         };
         (until > now).then_some(until)
@@ -93,15 +93,15 @@ mod tests {
         let (mut timer, started) = (BatchTimer::default(), Instant::now());
         let number = timer.start_batch(started);
         assert!(timer.wait_until(3, started + MS).is_some());
-        let finish_batch = started + 4 * MS;
-        timer.finish_batch(number, started, 5, 3, finish_batch);
+        let finished_at = started + 4 * MS;
+        timer.finish_batch(number, started, 5, 3, finished_at);
         assert_eq!(
-            timer.wait_until(7, finish_batch),
-            Some(finish_batch + MS),
+            timer.wait_until(7, finished_at),
+            Some(finished_at + MS),
             "one of the five is not back yet"
         );
-        assert_eq!(timer.wait_until(8, finish_batch), None, "everybody is there");
-        assert_eq!(timer.wait_until(7, finish_batch + MS), None, "it does not come");
+        assert_eq!(timer.wait_until(8, finished_at), None, "everybody is there");
+        assert_eq!(timer.wait_until(7, finished_at + MS), None, "it does not come");
     }
 
     #[test]

@@ -38,8 +38,8 @@ pub(super) fn plan_layout(lengths: &[usize]) -> Option<Layout> {
         DISK_HALVES_MAX * lengths.iter().sum::<usize>() / (2 * TOTAL_SHARDS)
     };
     let max_bytes = max_bytes.min(separate_bytes);
-    let apart = shard_aligned(lengths).filter(|apart| disk_bytes(apart.geometry) <= max_bytes);
-    Some(apart.unwrap_or(dense))
+    let aligned = shard_aligned(lengths).filter(|aligned| disk_bytes(aligned.geometry) <= max_bytes);
+    Some(aligned.unwrap_or(dense))
 }
 
 /// What each node stores of it.
@@ -84,7 +84,7 @@ mod tests {
     use proptest::prelude::*;
 
     fn shards_touched(layout: &Layout) -> Vec<usize> {
-        layout.ranges.iter().map(|place| layout.geometry.touched(place.clone()).count()).collect()
+        layout.ranges.iter().map(|range| layout.geometry.touched(range.clone()).count()).collect()
     }
 
     #[test]
@@ -123,9 +123,9 @@ mod tests {
         let (image, disk) = (100 << 10, |layout: &Layout| TOTAL_SHARDS * disk_bytes(layout.geometry));
         let ten = plan_layout(&[image; 10]).unwrap();
         assert_eq!(shards_touched(&ten), [1; 10]);
-        for (count, max_bytes) in [(3, 4), (5, 2), (8, 2), (10, 1), (11, 2), (16, 2), (20, 1), (27, 2)] {
+        for (count, shards_max) in [(3, 4), (5, 2), (8, 2), (10, 1), (11, 2), (16, 2), (20, 1), (27, 2)] {
             let layout = plan_layout(&vec![image; count]).unwrap();
-            assert!(shards_touched(&layout).into_iter().max() <= Some(max_bytes), "{layout:?}");
+            assert!(shards_touched(&layout).into_iter().max() <= Some(shards_max), "{layout:?}");
             // Headers, and records that end with a disk's block, are the rest.
             assert!(disk(&layout) <= count * image * 3 / 2, "{count}: {}", disk(&layout));
         }

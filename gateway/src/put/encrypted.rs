@@ -27,42 +27,42 @@ impl StripePlanner {
         etag: &mut EtagHasher,
     ) -> Result<StripeBuilder, WriteError> {
         let memory = &shared.memory;
-        let mut filling =
+        let mut builder =
             StripeBuilder::new(buffers, geometry).ok_or_else(|| internal_error(StripeError::Memory))?;
         let planned = self.object_bytes(geometry.data_bytes);
         let mut split = Vec::new(); // For packages that lie in two shards.
-        let (started, mut filled, mut ends) = (Instant::now(), 0, false);
-        while filled < planned && !ends {
+        let (started, mut filled, mut ends_early) = (Instant::now(), 0, false);
+        while filled < planned && !ends_early {
             let (needed, mut received) = (PLAIN_BYTES.min(planned - filled), 0);
             let mut package = memory.to_encrypt.take(needed);
-            while received < needed && !ends {
+            while received < needed && !ends_early {
                 let bytes = source.read(package.space(needed - received)).await?;
                 if bytes == 0 {
                     return Err(SourceError::Truncated.into());
                 }
                 package.advance(bytes);
                 received += bytes;
-                ends = filled + received < planned
+                ends_early = filled + received < planned
                     && (self.is_exhausted(source, filled + received)
                         || self.ends_early(memory, geometry, started, source).await?);
             }
             filled += received;
-            let (is_last, sealed) = (ends || filled == planned, received + TRAILER_BYTES);
-            if let Some(place) = filling.space().get_mut(..sealed) {
-                sealer.seal_into(package.filled(), is_last, place);
-                filling.advance(sealed);
+            let (is_last, sealed) = (ends_early || filled == planned, received + TRAILER_BYTES);
+            if let Some(target) = builder.space().get_mut(..sealed) {
+                sealer.seal_into(package.filled(), is_last, target);
+                builder.advance(sealed);
             } else {
                 split.clear();
                 sealer.seal(package.filled(), is_last, &mut split);
-                filling.put(&split);
+                builder.put(&split);
             }
             etag.add_plaintext(package).await.map_err(internal_error)?;
         }
-        if ends {
-            filling = filling.truncate().ok_or_else(|| internal_error(StripeError::Memory))?;
+        if ends_early {
+            builder = builder.truncate().ok_or_else(|| internal_error(StripeError::Memory))?;
         }
         shared.counters.encrypted_bytes.fetch_add(filled as u64, Ordering::Relaxed);
         self.record_received(filled, started.elapsed(), memory.slow_client_grace());
-        Ok(filling)
+        Ok(builder)
     }
 }

@@ -101,33 +101,33 @@ impl StripePlanner {
         geometry: StripeGeometry,
         source: &mut dyn Source,
     ) -> Result<StripeBuilder, WriteError> {
-        let mut filling =
+        let mut builder =
             StripeBuilder::new(buffers, geometry).ok_or_else(|| internal_error(StripeError::Memory))?;
         let (started, mut filled) = (Instant::now(), 0);
-        while !filling.is_full() {
-            let bytes = source.read(filling.space()).await?;
+        while !builder.is_full() {
+            let bytes = source.read(builder.space()).await?;
             if bytes == 0 {
                 return Err(SourceError::Truncated.into());
             }
-            filling.advance(bytes);
+            builder.advance(bytes);
             filled += bytes;
-            if !filling.is_full()
+            if !builder.is_full()
                 && (self.is_exhausted(source, filled)
                     || self.ends_early(memory, geometry, started, source).await?)
             {
-                filling = filling.truncate().ok_or_else(|| internal_error(StripeError::Memory))?;
+                builder = builder.truncate().ok_or_else(|| internal_error(StripeError::Memory))?;
             }
         }
         self.record_received(filled, started.elapsed(), memory.slow_client_grace());
-        Ok(filling)
+        Ok(builder)
     }
 
     /// So many bytes of the object came within a while, for one stripe.
-    pub(super) fn record_received(&mut self, bytes: usize, elapsed: Duration, timeout: Duration) {
+    pub(super) fn record_received(&mut self, bytes: usize, elapsed: Duration, grace: Duration) {
         self.remaining -= bytes as u64;
         self.consumed += bytes as u64;
         self.short_stripes += usize::from(bytes < self.object_bytes(STRIPE_DATA_BYTES_MAX));
-        let expected = bytes as u128 * timeout.as_micros() / elapsed.as_micros().max(1);
+        let expected = bytes as u128 * grace.as_micros() / elapsed.as_micros().max(1);
         let expected = usize::try_from(expected).unwrap_or(usize::MAX);
         self.expected_bytes = expected.clamp(SHORT_STRIPE_BYTES_MIN, STRIPE_DATA_BYTES_MAX);
     }

@@ -33,14 +33,14 @@ impl Gateway {
         // 1, 3 to 6. A stripe of the group takes them, with those that came meanwhile, and becomes durable. A crash leaves 0 to 14
         //    shards: garbage, since no manifest names them.
         let writing = shared.counters.fanout.measure(self.packer.write(group, small).done());
-        let placed = trace::timed("write stripe", writing).await?;
+        let packed = trace::timed("write stripe", writing).await?;
 
         // Step 7 commits the row and this manifest alone, with its precondition, in one command: others of the stripe commit theirs. The first one brings
         // the row into the table, each adds its own bytes to what lives of it; bytes of one that is refused stay garbage in it. A crash
         // leaves those that were committed, each wholly there, and a row for them, or none.
-        let PackedObject { ticket, row, extent, transports, batch: flight } = placed;
+        let PackedObject { ticket, row, extent, transports, batch } = packed;
         let (tickets, rows, extents) = (vec![ticket], vec![row], vec![extent]);
-        Ok((summary, DurableData { tickets, rows, extents, transports, batch: Some(flight) }))
+        Ok((summary, DurableData { tickets, rows, extents, transports, batch: Some(batch) }))
     }
 }
 

@@ -119,10 +119,10 @@ impl ReadSpec {
     /// Goes on with what was begun.
     fn start(self, started: Option<Gather>) -> SharedRead {
         let range_key: StripeRange = self.range_key();
-        let (shared, listed) = (self.shared, Registration { reads: self.reads.clone(), range_key });
+        let (shared, registration) = (self.shared, Registration { reads: self.reads.clone(), range_key });
         let (row, range) = (self.row, self.range);
         let work = async move {
-            let _listed: Registration = listed;
+            let _registration: Registration = registration;
             let gather: Option<Gather> = match started {
                 None => {
                     shared.nodes.wake_holders(&shared.metadata.map(), &row).await;

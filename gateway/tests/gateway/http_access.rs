@@ -25,20 +25,20 @@ async fn access_control_matches_s3_for_boto3_and_aws_cli() {
         };
         cluster.command(ClusterCommand::PutUser { user }).await;
     }
-    let mut at = Vec::new();
+    let mut servers = Vec::new();
     for _ in 0..2 {
         let gateway = cluster.gateway().await;
         let config = HttpConfig { listen: "127.0.0.1:0".parse().unwrap(), ..HttpConfig::default() };
         let server = open_http(gateway.clone(), config).await.unwrap();
-        at.push((
+        servers.push((
             format!("http://{}", server.local_addr()),
             gateway,
             tokio::spawn(server.run(std::future::pending())),
         ));
     }
-    let urls: Vec<&str> = at.iter().map(|(url, ..)| &**url).collect();
+    let urls: Vec<&str> = servers.iter().map(|(url, ..)| &**url).collect();
     scripts::run("s3_access.py", &[&urls[..], &[ROOT.0, ROOT.1]].concat()).await;
-    for (_, gateway, serving) in at {
+    for (_, gateway, serving) in servers {
         serving.abort();
         gateway.shutdown().await;
     }

@@ -78,11 +78,11 @@ async fn permissions_control_cluster_view_and_node_drain() {
     cluster.command(ClusterCommand::PutUser { user }).await;
 
     cluster.send_heartbeats();
-    let whole = get(address, ROOT, "cluster").await;
-    assert_eq!((&whole["nodes_that_may_be_lost"], whole["nodes"].as_array().unwrap().len()), (&json!(4), 14));
-    let health = whole["health"].to_string();
+    let model = get(address, ROOT, "cluster").await;
+    assert_eq!((&model["nodes_that_may_be_lost"], model["nodes"].as_array().unwrap().len()), (&json!(4), 14));
+    let health = model["health"].to_string();
     assert!(health.contains("All 14 nodes are up; any 4 may be lost."), "{health}");
-    assert!(whole["nodes"][0]["targets"][0]["id"].is_u64() && whole["nodes"][0]["endpoints"][0].is_string());
+    assert!(model["nodes"][0]["targets"][0]["id"].is_u64() && model["nodes"][0]["endpoints"][0].is_string());
     let root = get(address, ROOT, "whoami").await;
     assert_eq!((&root["root"], root["may"].as_array().unwrap().len()), (&json!(true), 3));
 
@@ -94,7 +94,7 @@ async fn permissions_control_cluster_view_and_node_drain() {
         assert_eq!((status, &json["code"]), (403, &json!("AccessDenied")), "{path}");
     }
     allow(address, "tenfour:GetCluster").await;
-    assert_eq!(get(address, ALICE, "cluster").await["cluster"], whole["cluster"]);
+    assert_eq!(get(address, ALICE, "cluster").await["cluster"], model["cluster"]);
     assert_eq!(get(address, ALICE, "whoami").await["may"], json!(["tenfour:GetCluster"]));
     let force = r#"{"force": true}"#;
     assert_eq!(expect_error(address, ALICE, "POST", "nodes/3/drain", force).await.0, 403);

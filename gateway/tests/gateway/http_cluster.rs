@@ -73,8 +73,8 @@ async fn objects_survive_the_loss_of_four_nodes_over_http() {
     for key in ["/photos/large", "/photos/empty", "/photos/small", "/photos/copy", "/photos"] {
         ok(Call::new("DELETE", key, ROOT), address).await;
     }
-    let unavailable = Call::new("GET", "/photos/large", ROOT).send(address).await;
-    assert_eq!((unavailable.status, unavailable.code().as_str()), (StatusCode::NOT_FOUND, "NoSuchBucket"));
+    let missing = Call::new("GET", "/photos/large", ROOT).send(address).await;
+    assert_eq!((missing.status, missing.code().as_str()), (StatusCode::NOT_FOUND, "NoSuchBucket"));
     let _ = stop.send(());
     running.await.unwrap();
     gateway.shutdown().await;

@@ -108,12 +108,12 @@ async fn burst_of_clients_is_served_while_others_are_busy() {
 async fn waiting_connection_signals_shortage() {
     let (world, upload) = with_upload(1, 0).await;
     let waiting = TcpStream::connect(world.address).await.unwrap();
-    let felt = async {
+    let shortage_signalled = async {
         while !world.shortage.is_active() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    timeout(Duration::from_secs(12), felt).await.expect("a shortage");
+    timeout(Duration::from_secs(12), shortage_signalled).await.expect("a shortage");
     drop((upload, waiting));
     world.stop().await;
 }

@@ -123,10 +123,10 @@ async fn recent_requests_require_permission() {
         (response.status, serde_json::from_str::<Value>(&response.text()).unwrap())
     };
     assert_eq!(recent(ALICE, "/-/admin/v1/audit").await.0, StatusCode::FORBIDDEN);
-    let (status, whoami) = recent(ROOT, "/-/admin/v1/audit?limit=2").await;
-    assert_eq!(status, StatusCode::OK, "{whoami}");
-    let [rejected, created] = &whoami["requests"].as_array().unwrap()[..] else {
-        panic!("two requests: {whoami}")
+    let (status, body) = recent(ROOT, "/-/admin/v1/audit?limit=2").await;
+    assert_eq!(status, StatusCode::OK, "{body}");
+    let [rejected, created] = &body["requests"].as_array().unwrap()[..] else {
+        panic!("two requests: {body}")
     };
     assert_eq!(
         (&created["method"], &created["path"], &created["status"]),
@@ -172,9 +172,9 @@ async fn respond(
 ) -> Result<Response<Full<Bytes>>, Infallible> {
     let url = &provider.url;
     let whoami = if request.method() == Method::POST {
-        let proof = request.headers()["authorization"].to_str().unwrap().to_owned();
+        let authorization = request.headers()["authorization"].to_str().unwrap().to_owned();
         let form = request.into_body().collect().await.unwrap().to_bytes();
-        provider.exchanged.lock().unwrap().push((proof, pairs(std::str::from_utf8(&form).unwrap())));
+        provider.exchanged.lock().unwrap().push((authorization, pairs(std::str::from_utf8(&form).unwrap())));
         let claims = json!({ "iss": url, "nonce": *provider.nonce.lock().unwrap() });
         let token = [json!({ "alg": "RS256" }), claims].map(|part| URL_SAFE_NO_PAD.encode(part.to_string()));
         json!({ "id_token": format!("{}.c2lnbmF0dXJl", token.join(".")), "token_type": "Bearer" })
@@ -223,22 +223,22 @@ async fn sign_in_works_with_identity_provider() {
         (foreign.as_str(), &known[..]),
     ] {
         let rejected = browse(address, path, headers).await;
-        let whoami = header(&rejected, "location");
-        assert!(whoami.starts_with("/-/console/#error=") && !whoami.ends_with('y'), "{path}: {whoami}");
+        let redirect = header(&rejected, "location");
+        assert!(redirect.starts_with("/-/console/#error=") && !redirect.ends_with('y'), "{path}: {redirect}");
     }
     assert!(provider.exchanged.lock().unwrap().is_empty());
 
     let done = browse(address, &callback, &[("cookie", cookie)]).await;
     let fragment = header(&done, "location").strip_prefix("/-/console/#").unwrap_or_default();
-    let whoami = pairs(fragment);
-    assert_eq!(whoami.get("provider").map(String::as_str), Some("Our company"), "{fragment}");
+    let redirect = pairs(fragment);
+    assert_eq!(redirect.get("provider").map(String::as_str), Some("Our company"), "{fragment}");
     assert!(
-        whoami["id_token"].ends_with(".c2lnbmF0dXJl") && header(&done, "set-cookie").contains("Max-Age=0")
+        redirect["id_token"].ends_with(".c2lnbmF0dXJl") && header(&done, "set-cookie").contains("Max-Age=0")
     );
     let exchanged = provider.exchanged.lock().unwrap().clone();
-    let [(proof, form)] = &exchanged[..] else { panic!("one exchange: {exchanged:?}") };
+    let [(authorization, form)] = &exchanged[..] else { panic!("one exchange: {exchanged:?}") };
     // RFC 6749 has both parts encoded before they are joined.
-    assert_eq!(proof, "Basic dGVuZm91cjpzM2NyZXQlMkYx");
+    assert_eq!(authorization, "Basic dGVuZm91cjpzM2NyZXQlMkYx");
     assert_eq!(
         URL_SAFE_NO_PAD.encode(digest(&SHA256, form["code_verifier"].as_bytes())),
         params["code_challenge"]

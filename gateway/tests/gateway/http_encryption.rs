@@ -39,8 +39,8 @@ async fn world(encryption: EncryptionRules, proxies: Proxies) -> ModelServer {
     let model = Model::with_keys(encryption);
     model.add_user(ALICE.0, ALICE.1, false);
     let world = ModelServer::with_model(model, HttpConfig { proxies, ..HttpConfig::default() }).await;
-    let made = Call::new("PUT", "/photos", ALICE).send(world.address).await;
-    assert_eq!(made.status, StatusCode::OK, "{}", made.text());
+    let created = Call::new("PUT", "/photos", ALICE).send(world.address).await;
+    assert_eq!(created.status, StatusCode::OK, "{}", created.text());
     world
 }
 
@@ -194,7 +194,7 @@ async fn reading_checksums_requires_the_key() {
         call.send(world.address).await.status.as_u16()
     };
     let responses = async || {
-        let of_bytes = [
+        let needing_key = [
             send_with_key("GET", "/photos/k", CHECKSUM_MODE).await,
             send_with_key("HEAD", "/photos/k", CHECKSUM_MODE).await,
             send_with_key("GET", "/photos/k?attributes", (ATTRIBUTES_HEADER, "Checksum")).await,
@@ -205,7 +205,7 @@ async fn reading_checksums_requires_the_key() {
             send_with_key("HEAD", "/photos/k", ("accept", "*/*")).await,
             send_with_key("GET", "/photos/k?attributes", (ATTRIBUTES_HEADER, "ObjectSize")).await,
         ];
-        (of_bytes, others)
+        (needing_key, others)
     };
     assert_eq!(responses().await, ([200; 5], [200; 2]));
     for (key, status) in [(RESTRICTED, 403), (DISABLED, 400), (PENDING_DELETION, 400), (ENABLED, 200)] {

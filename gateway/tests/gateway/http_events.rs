@@ -38,10 +38,10 @@ impl MockWebhook {
         let at = listener.local_addr().unwrap();
         let (sender, received) = mpsc::unbounded_channel();
         let rejects = Arc::new(AtomicBool::new(false));
-        let is_refusing = rejects.clone();
+        let shared_rejects = rejects.clone();
         tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
-                let (sender, rejects) = (sender.clone(), is_refusing.clone());
+                let (sender, rejects) = (sender.clone(), shared_rejects.clone());
                 let service = service_fn(move |request: Request<Incoming>| {
                     let (sender, rejects) = (sender.clone(), rejects.clone());
                     async move {
@@ -151,9 +151,9 @@ async fn events_reach_their_target_in_order_despite_outage() {
             let query = IndexQuery::Events { target: String::new(), limit: 0 };
             match gateway.metadata().query(group, query).await.unwrap().response {
                 IndexResponse::Events(page) => {
-                    let of_group = page.backlogs.get("one").cloned().unwrap_or_default();
-                    sum.waiting += of_group.waiting;
-                    sum.error += &of_group.error;
+                    let group_backlog = page.backlogs.get("one").cloned().unwrap_or_default();
+                    sum.waiting += group_backlog.waiting;
+                    sum.error += &group_backlog.error;
                 }
                 other => panic!("{other:?}"),
             }

@@ -60,8 +60,8 @@ async fn readiness_reflects_ability_to_serve_with_reason() {
 
 #[tokio::test]
 async fn requests_before_startup_get_not_ready() {
-    let entrance = ListenSocket::bind(&loopback()).await.unwrap();
-    let address = entrance.local_addr();
+    let socket = ListenSocket::bind(&loopback()).await.unwrap();
+    let address = socket.local_addr();
     let probing = async {
         wait_for_readiness(address, Some("it starts")).await;
         assert_eq!(
@@ -71,7 +71,7 @@ async fn requests_before_startup_get_not_ready() {
         );
     };
     tokio::select! {
-        () = entrance.serve_not_ready("it starts") => {}
+        () = socket.serve_not_ready("it starts") => {}
         () = probing => {}
     }
 }

@@ -20,38 +20,38 @@ async fn with_bucket(config: HttpConfig) -> ModelServer {
     model.add_user(ALICE.0, ALICE.1, false);
     model.add_user(BOB.0, BOB.1, false);
     let region = config.region.clone();
-    let world = ModelServer::with_model(model, config).await;
-    let made = Call::new("PUT", "/photos", ALICE).region(&region).send(world.address).await;
-    assert_eq!(made.status, StatusCode::OK, "{}", made.text());
-    world
+    let server = ModelServer::with_model(model, config).await;
+    let created = Call::new("PUT", "/photos", ALICE).region(&region).send(server.address).await;
+    assert_eq!(created.status, StatusCode::OK, "{}", created.text());
+    server
 }
 
 #[tokio::test]
 async fn date_header_is_accepted() {
-    let world = with_bucket(HttpConfig::default()).await;
-    let put = Call::new("PUT", "/photos/k", ALICE).date_header("date").body("x").send(world.address).await;
+    let server = with_bucket(HttpConfig::default()).await;
+    let put = Call::new("PUT", "/photos/k", ALICE).date_header("date").body("x").send(server.address).await;
     assert_eq!(put.status, StatusCode::OK, "{}", put.text());
     let get = Call::new("GET", "/photos/k", ALICE).date_header("date");
-    assert_eq!(get.send(world.address).await.text(), "x");
+    assert_eq!(get.send(server.address).await.text(), "x");
     // Another date is not what was signed, and one of long ago is none of today.
-    let mut moved = get.request(world.address);
+    let mut moved = get.request(server.address);
     let later = (OffsetDateTime::now_utc() + Duration::MINUTE).unix_timestamp();
     let later = OffsetDateTime::from_unix_timestamp(later).unwrap().format(&Rfc3339).unwrap();
     moved.headers_mut().insert("date", later.replace(['-', ':'], "").parse().unwrap());
-    assert_eq!(send(world.address, moved).await.code(), "SignatureDoesNotMatch");
-    let mut undated = get.request(world.address);
+    assert_eq!(send(server.address, moved).await.code(), "SignatureDoesNotMatch");
+    let mut undated = get.request(server.address);
     undated.headers_mut().remove("date");
-    assert!(send(world.address, undated).await.status.is_client_error());
-    world.stop().await;
+    assert!(send(server.address, undated).await.status.is_client_error());
+    server.stop().await;
 }
 
 #[tokio::test]
 async fn wrong_region_error_names_the_right_region() {
     let region = "eu-test-1".to_owned();
-    let world = with_bucket(HttpConfig { region, ..HttpConfig::default() }).await;
+    let server = with_bucket(HttpConfig { region, ..HttpConfig::default() }).await;
     for (method, path) in [("GET", "/photos"), ("PUT", "/photos/k"), ("HEAD", "/photos")] {
         let body = if method == "PUT" { "x" } else { "" };
-        let rejected = Call::new(method, path, ALICE).body(body).send(world.address).await;
+        let rejected = Call::new(method, path, ALICE).body(body).send(server.address).await;
         assert_eq!(rejected.status, StatusCode::BAD_REQUEST, "{method} {path}");
         assert_eq!(rejected.headers["x-amz-bucket-region"], "eu-test-1", "{method} {path}");
         if method != "HEAD" {
@@ -62,29 +62,29 @@ async fn wrong_region_error_names_the_right_region() {
     let presigned = "/photos/k?X-Amz-Algorithm=AWS4-HMAC-SHA256&X-Amz-Credential=ALICE%2F20261122%2Fus-east-1%2Fs3%2Faws4_request\
                      &X-Amz-Date=20261122T000000Z&X-Amz-Expires=60&X-Amz-SignedHeaders=host&X-Amz-Signature=00";
     let request = Request::get(presigned).header("host", "x").body(Full::new(Bytes::new())).unwrap();
-    let rejected = send(world.address, request).await.text();
+    let rejected = send(server.address, request).await.text();
     assert!(rejected.contains("<Region>eu-test-1</Region>"), "{rejected}");
-    world.stop().await;
+    server.stop().await;
 }
 
 #[tokio::test]
 async fn recreating_bucket_succeeds_only_in_us_east_1() {
-    let world = with_bucket(HttpConfig::default()).await;
-    let recreate = async |user| Call::new("PUT", "/photos", user).send(world.address).await;
-    let made = recreate(ALICE).await;
-    assert_eq!((made.status, &made.headers["location"]), (StatusCode::OK, &"/photos".parse().unwrap()));
+    let server = with_bucket(HttpConfig::default()).await;
+    let recreate = async |user| Call::new("PUT", "/photos", user).send(server.address).await;
+    let created = recreate(ALICE).await;
+    assert_eq!((created.status, &created.headers["location"]), (StatusCode::OK, &"/photos".parse().unwrap()));
     assert_eq!(recreate(BOB).await.code(), "BucketAlreadyExists");
-    world.model.change(|config| {
+    server.model.change(|config| {
         config.buckets.get_mut(&tenfour_types::BucketName::new("photos").unwrap()).unwrap().state =
             BucketState::Closing;
     });
     assert_eq!(recreate(ALICE).await.code(), "OperationAborted", "it is being removed");
-    world.stop().await;
+    server.stop().await;
     let region = "eu-test-1".to_owned();
-    let world = with_bucket(HttpConfig { region, ..HttpConfig::default() }).await;
-    let rejected = Call::new("PUT", "/photos", ALICE).region("eu-test-1").send(world.address).await;
+    let server = with_bucket(HttpConfig { region, ..HttpConfig::default() }).await;
+    let rejected = Call::new("PUT", "/photos", ALICE).region("eu-test-1").send(server.address).await;
     assert_eq!(rejected.code(), "BucketAlreadyOwnedByYou");
-    world.stop().await;
+    server.stop().await;
 }
 
 /// A form that stores `a b/ä`, signed by version 2.
@@ -110,50 +110,50 @@ fn form_v2(user: (&str, &str), until: OffsetDateTime, extra_fields: &[(&str, &st
 
 #[tokio::test]
 async fn forms_accept_sigv2() {
-    let world = with_bucket(HttpConfig::default()).await;
+    let server = with_bucket(HttpConfig::default()).await;
     let later = OffsetDateTime::now_utc() + Duration::HOUR;
-    let code = async |user, until| send(world.address, form_v2(user, until, &[])).await.code();
+    let code = async |user, until| send(server.address, form_v2(user, until, &[])).await.code();
     assert_eq!(code((ALICE.0, "wrong"), later).await, "SignatureDoesNotMatch");
     assert_eq!(code(("NOBODY", "secret"), later).await, "InvalidAccessKeyId");
     assert_eq!(code(BOB, later).await, "AccessDenied");
     assert_eq!(code(ALICE, later - Duration::HOUR * 2).await, "AccessDenied");
-    assert_eq!(world.model.counts(), (0, 0));
+    assert_eq!(server.model.counts(), (0, 0));
     assert_eq!(code(ALICE, later).await, "");
-    assert_eq!(world.model.counts(), (1, 0));
-    world.stop().await;
-    let world = with_bucket(HttpConfig { sigv2: SigV2::Off, ..HttpConfig::default() }).await;
-    assert_eq!(send(world.address, form_v2(ALICE, later, &[])).await.code(), "AccessDenied");
-    assert_eq!(world.model.counts(), (0, 0));
-    world.stop().await;
+    assert_eq!(server.model.counts(), (1, 0));
+    server.stop().await;
+    let server = with_bucket(HttpConfig { sigv2: SigV2::Off, ..HttpConfig::default() }).await;
+    assert_eq!(send(server.address, form_v2(ALICE, later, &[])).await.code(), "AccessDenied");
+    assert_eq!(server.model.counts(), (0, 0));
+    server.stop().await;
 }
 
 #[tokio::test]
 async fn form_violating_its_policy_is_denied() {
-    let world = with_bucket(HttpConfig::default()).await;
+    let server = with_bucket(HttpConfig::default()).await;
     let later = OffsetDateTime::now_utc() + Duration::HOUR;
     let (parts, body) = form_v2(ALICE, later, &[]).into_parts();
     let body = body.collect().await.unwrap().to_bytes();
     let other = String::from_utf8(body.to_vec()).unwrap().replace("a b/ä", "other");
-    let rejected = send(world.address, Request::from_parts(parts, Full::new(other.into()))).await;
+    let rejected = send(server.address, Request::from_parts(parts, Full::new(other.into()))).await;
     assert_eq!((rejected.status, rejected.code().as_str()), (StatusCode::FORBIDDEN, "AccessDenied"));
     let text = rejected.text();
     assert!(text.contains("Invalid according to Policy: Policy Condition failed: "), "{text}");
-    let ended = send(world.address, form_v2(ALICE, later - Duration::HOUR * 2, &[])).await.text();
+    let ended = send(server.address, form_v2(ALICE, later - Duration::HOUR * 2, &[])).await.text();
     assert!(ended.contains("<Message>Invalid according to Policy: Policy expired.</Message>"), "{ended}");
-    assert_eq!(world.model.counts(), (0, 0));
-    world.stop().await;
+    assert_eq!(server.model.counts(), (0, 0));
+    server.stop().await;
 }
 
 #[tokio::test]
 async fn form_response_has_object_location() {
-    let world = with_bucket(HttpConfig::default()).await;
+    let server = with_bucket(HttpConfig::default()).await;
     let later = OffsetDateTime::now_utc() + Duration::HOUR;
     let location = "http://s3.example.com:81/photos/a%20b/%C3%A4";
     let etag = "\"5d41402abc4b2a76b9719d911017c592\"";
     for (status, expected) in [("200", 200), ("201", 201), ("", 204)] {
         let field = [("success_action_status", status)];
         let extra_fields = if status.is_empty() { &[][..] } else { &field };
-        let response = send(world.address, form_v2(ALICE, later, extra_fields)).await;
+        let response = send(server.address, form_v2(ALICE, later, extra_fields)).await;
         assert_eq!(response.status.as_u16(), expected, "{}", response.text());
         assert_eq!(
             (&response.headers["location"], &response.headers["etag"]),
@@ -172,13 +172,13 @@ async fn form_response_has_object_location() {
         }
     }
     let redirect = [("success_action_redirect", "http://example.com/done")];
-    let response = send(world.address, form_v2(ALICE, later, &redirect)).await;
+    let response = send(server.address, form_v2(ALICE, later, &redirect)).await;
     assert_eq!(response.status, StatusCode::SEE_OTHER);
     assert!(
         response.headers["location"].to_str().unwrap().starts_with("http://example.com/done?bucket=photos&")
     );
     assert_eq!(response.headers["etag"], etag);
-    world.stop().await;
+    server.stop().await;
 }
 
 /// Files for TLS as `openssl req -x509` writes them: the certificate says that it is an authority's.
@@ -198,11 +198,11 @@ async fn benchmark_client_supports_tls() {
     let files = write_certificate(dir.path());
     let model = Model::default();
     model.add_user(ALICE.0, ALICE.1, false);
-    let world =
+    let server =
         ModelServer::with_model(model, HttpConfig { tls: Some(files.clone()), ..HttpConfig::default() })
             .await;
     let client = |host: &str, trusted: &std::path::Path| {
-        let endpoint = format!("https://{host}:{}", world.address.port());
+        let endpoint = format!("https://{host}:{}", server.address.port());
         S3::with_ca_bundle(&endpoint, "us-east-1", "photos", ALICE.0, ALICE.1, Some(trusted))
     };
     let trusting = client("127.0.0.1", &files.certificate).unwrap();
@@ -220,5 +220,5 @@ async fn benchmark_client_supports_tls() {
             .to_string()
             .contains(&format!("no trusted certificates found in {}", files.key.display()))
     );
-    world.stop().await;
+    server.stop().await;
 }

@@ -8,20 +8,20 @@ use tenfour_ops::Backend as _;
 const NAME: &str = "attachment; filename=\"résumé 名.pdf\"";
 
 async fn with_bucket() -> ModelServer {
-    let world = ModelServer::start().await;
-    Call::new("PUT", "/photos", ALICE).send(world.address).await;
-    world
+    let server = ModelServer::start().await;
+    Call::new("PUT", "/photos", ALICE).send(server.address).await;
+    server
 }
 
 /// With a lifecycle rule for all its objects, whose id has characters that headers do not take.
 async fn with_rule(action: &str) -> ModelServer {
-    let world = with_bucket().await;
+    let server = with_bucket().await;
     let rule = format!("<ID>a \"b\"\nä</ID><Filter/><Status>Enabled</Status>{action}");
     let rules = format!("<LifecycleConfiguration><Rule>{rule}</Rule></LifecycleConfiguration>");
-    let set = Call::new("PUT", "/photos?lifecycle", ALICE).body(rules).send(world.address).await;
+    let set = Call::new("PUT", "/photos?lifecycle", ALICE).body(rules).send(server.address).await;
     assert_eq!(set.status, StatusCode::OK, "{}", set.text());
-    world.model.refresh_config().await.unwrap();
-    world
+    server.model.refresh_config().await.unwrap();
+    server
 }
 
 fn assert_header(response: &TestResponse, name: &str, value: &str) {
@@ -30,7 +30,7 @@ fn assert_header(response: &TestResponse, name: &str, value: &str) {
 
 #[tokio::test]
 async fn non_ascii_file_names_round_trip() {
-    let world = with_bucket().await;
+    let server = with_bucket().await;
     let texts = [
         ("content-disposition", NAME),
         ("content-type", "text/plain; name=\"名\""),
@@ -39,37 +39,37 @@ async fn non_ascii_file_names_round_trip() {
         ("content-encoding", "é"),
         ("expires", "jamais, déjà"),
     ];
-    let described = |call: Call| texts.iter().fold(call, |call, (name, value)| call.header(name, value));
-    let sent = async |call: Call| {
-        let response = call.send(world.address).await;
+    let with_headers = |call: Call| texts.iter().fold(call, |call, (name, value)| call.header(name, value));
+    let send_ok = async |call: Call| {
+        let response = call.send(server.address).await;
         assert_eq!(response.status, StatusCode::OK, "{}", response.text());
         response
     };
-    sent(described(Call::new("PUT", "/photos/put", ALICE)).body("x")).await;
+    send_ok(with_headers(Call::new("PUT", "/photos/put", ALICE)).body("x")).await;
     let copy =
-        described(Call::new("PUT", "/photos/copied", ALICE)).header("x-amz-copy-source", "/photos/put");
-    sent(copy.header("x-amz-metadata-directive", "REPLACE")).await;
-    let started = sent(described(Call::new("POST", "/photos/parts?uploads", ALICE))).await.text();
+        with_headers(Call::new("PUT", "/photos/copied", ALICE)).header("x-amz-copy-source", "/photos/put");
+    send_ok(copy.header("x-amz-metadata-directive", "REPLACE")).await;
+    let started = send_ok(with_headers(Call::new("POST", "/photos/parts?uploads", ALICE))).await.text();
     let id = started.split_once("<UploadId>").unwrap().1.split_once("</UploadId>").unwrap().0;
     let part = Call::new("PUT", &format!("/photos/parts?partNumber=1&uploadId={id}"), ALICE).body("x");
-    let tag = sent(part).await.headers["etag"].to_str().unwrap().to_owned();
+    let tag = send_ok(part).await.headers["etag"].to_str().unwrap().to_owned();
     let list = format!(
         "<CompleteMultipartUpload><Part><ETag>{tag}</ETag><PartNumber>1</PartNumber></Part></CompleteMultipartUpload>"
     );
-    sent(Call::new("POST", &format!("/photos/parts?uploadId={id}"), ALICE).body(list)).await;
+    send_ok(Call::new("POST", &format!("/photos/parts?uploadId={id}"), ALICE).body(list)).await;
     for key in ["put", "copied", "parts"] {
-        let fetched = sent(Call::new("GET", &format!("/photos/{key}"), ALICE)).await;
+        let fetched = send_ok(Call::new("GET", &format!("/photos/{key}"), ALICE)).await;
         texts.iter().for_each(|(name, value)| assert_header(&fetched, name, value));
     }
     // What nobody signed does not count.
     let unsigned = Call::new("PUT", "/photos/k", (ALICE.0, "wrong")).header("content-disposition", NAME);
-    assert_eq!(unsigned.body("x").send(world.address).await.code(), "SignatureDoesNotMatch");
-    world.stop().await;
+    assert_eq!(unsigned.body("x").send(server.address).await.code(), "SignatureDoesNotMatch");
+    server.stop().await;
 }
 
 #[tokio::test]
 async fn non_ascii_metadata_is_returned_as_encoded_words() {
-    let world = with_bucket().await;
+    let server = with_bucket().await;
     let sent = [
         ("x-amz-meta-bytes", "résumé 名"),
         ("x-amz-meta-words", "=?UTF-8?Q?r=C3=A9sum=C3=A9?= =?UTF-8?B?IOWQjQ==?="),
@@ -78,32 +78,32 @@ async fn non_ascii_metadata_is_returned_as_encoded_words() {
     ];
     let put = Call::new("PUT", "/photos/k", ALICE).body("x");
     let put = sent.iter().fold(put, |call, (name, value)| call.header(name, value));
-    let put = put.send(world.address).await;
+    let put = put.send(server.address).await;
     assert_eq!(put.status, StatusCode::OK, "{}", put.text());
     for method in ["GET", "HEAD"] {
-        let fetched = Call::new(method, "/photos/k", ALICE).send(world.address).await;
+        let fetched = Call::new(method, "/photos/k", ALICE).send(server.address).await;
         assert_header(&fetched, "x-amz-meta-bytes", "=?UTF-8?B?csOpc3Vtw6kg5ZCN?=");
         assert_header(&fetched, "x-amz-meta-words", "=?UTF-8?B?csOpc3Vtw6kg5ZCN?=");
         assert_header(&fetched, "x-amz-meta-ascii", "plain");
         assert_header(&fetched, "x-amz-meta-no-word", "=?UTF-8?B?w6?=");
     }
-    world.stop().await;
+    server.stop().await;
 }
 
 #[tokio::test]
 async fn metadata_is_limited_only_by_size() {
-    let world = with_bucket().await;
+    let server = with_bucket().await;
     let put = |entries: usize, value: &str| {
         let call = Call::new("PUT", "/photos/k", ALICE).body("x");
         let numbers = 0..entries;
         let call = numbers.fold(call, |call, number| call.header(&format!("x-amz-meta-{number:03}"), value));
-        let address = world.address;
+        let address = server.address;
         async move { call.send(address).await }
     };
     for entries in [125, 500] {
         let stored = put(entries, "v").await;
         assert_eq!(stored.status, StatusCode::OK, "{entries}: {}", stored.text());
-        let fetched = Call::new("GET", "/photos/k", ALICE).send(world.address).await;
+        let fetched = Call::new("GET", "/photos/k", ALICE).send(server.address).await;
         let stored_count =
             fetched.headers.keys().filter(|name| name.as_str().starts_with("x-amz-meta-")).count();
         assert_eq!(stored_count, entries);
@@ -111,27 +111,27 @@ async fn metadata_is_limited_only_by_size() {
     assert_eq!(put(500, "vv").await.code(), "MetadataTooLarge");
     assert_eq!(put(1, &"v".repeat(2046)).await.code(), "MetadataTooLarge");
     assert_eq!(put(1, &"v".repeat(2045)).await.status, StatusCode::OK);
-    world.stop().await;
+    server.stop().await;
 }
 
 #[tokio::test]
 async fn expiration_header_works_with_any_rule_id() {
-    let world = with_rule("<Expiration><Days>1</Days></Expiration>").await;
+    let server = with_rule("<Expiration><Days>1</Days></Expiration>").await;
     for call in [Call::new("PUT", "/photos/k", ALICE).body("x"), Call::new("HEAD", "/photos/k", ALICE)] {
-        let response = call.send(world.address).await;
+        let response = call.send(server.address).await;
         let expires = response.headers["x-amz-expiration"].to_str().unwrap();
         assert!(expires.ends_with(" GMT\", rule-id=\"a%20%22b%22%0A%C3%A4\""), "{expires}");
     }
-    world.stop().await;
+    server.stop().await;
 }
 
 #[tokio::test]
 async fn upload_starts_with_any_abort_rule_id() {
     let action = "<AbortIncompleteMultipartUpload><DaysAfterInitiation>1</DaysAfterInitiation></AbortIncompleteMultipartUpload>";
-    let world = with_rule(action).await;
-    let started = Call::new("POST", "/photos/k?uploads", ALICE).send(world.address).await;
+    let server = with_rule(action).await;
+    let started = Call::new("POST", "/photos/k?uploads", ALICE).send(server.address).await;
     assert_eq!(started.status, StatusCode::OK, "{}", started.text());
     assert!(started.headers.contains_key("x-amz-abort-date"));
     assert!(!started.headers.contains_key("x-amz-abort-rule-id"));
-    world.stop().await;
+    server.stop().await;
 }

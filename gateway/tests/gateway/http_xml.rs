@@ -13,15 +13,15 @@ use quick_xml::escape::resolve_xml_entity;
 use quick_xml::events::Event;
 
 async fn with_bucket() -> ModelServer {
-    let world = ModelServer::start().await;
-    send_ok(&world, Call::new("PUT", "/photos", ALICE)).await;
-    world
+    let server = ModelServer::start().await;
+    send_ok(&server, Call::new("PUT", "/photos", ALICE)).await;
+    server
 }
 
 /// The answer to what must succeed.
-async fn send_ok(world: &ModelServer, call: Call) -> TestResponse {
+async fn send_ok(server: &ModelServer, call: Call) -> TestResponse {
     let description = format!("{} {}", call.method, call.path);
-    let response = call.send(world.address).await;
+    let response = call.send(server.address).await;
     assert!(response.status.is_success(), "{description}: {}", response.text());
     response
 }
@@ -81,26 +81,26 @@ fn written_key(xml: &str) -> &str {
 }
 
 /// Stores a key, lists it, and deletes it as it was listed.
-async fn round_trip(world: &ModelServer, key: &str) -> Result<(), String> {
+async fn round_trip(server: &ModelServer, key: &str) -> Result<(), String> {
     let path = format!("/photos/{}", encoded(key));
-    send_ok(world, Call::new("PUT", &path, ALICE).body("x")).await;
+    send_ok(server, Call::new("PUT", &path, ALICE).body("x")).await;
     let strict =
-        send_ok(world, Call::new("GET", "/photos?encoding-type=url&list-type=2", ALICE)).await.text();
+        send_ok(server, Call::new("GET", "/photos?encoding-type=url&list-type=2", ALICE)).await.text();
     let found = keys(&strict, false)?;
     if found.len() != 1 || decoded(&found[0]) != key {
         return Err(format!("{found:?} is listed, encoded"));
     }
-    let plain = send_ok(world, Call::new("GET", "/photos?list-type=2", ALICE)).await.text();
+    let plain = send_ok(server, Call::new("GET", "/photos?list-type=2", ALICE)).await.text();
     if keys(&plain, true)? != [key] {
         return Err(format!("{plain} is listed"));
     }
     let delete = format!("<Delete><Object><Key>{}</Key></Object></Delete>", written_key(&plain));
-    let deleted = send_ok(world, Call::new("POST", "/photos?delete", ALICE).body(delete)).await.text();
+    let deleted = send_ok(server, Call::new("POST", "/photos?delete", ALICE).body(delete)).await.text();
     let deleted_keys = keys(&deleted, false)?;
     if !deleted.contains("<Deleted>") || deleted_keys.iter().any(|deleted_keys| deleted_keys != key) {
         return Err(format!("{deleted} answers the deletion"));
     }
-    match world.model.counts() {
+    match server.model.counts() {
         (0, 0) => Ok(()),
         left => Err(format!("{left:?} are left")),
     }
@@ -109,7 +109,7 @@ async fn round_trip(world: &ModelServer, key: &str) -> Result<(), String> {
 #[test]
 fn every_key_that_can_be_stored_can_be_listed_and_deleted() {
     let runtime = tokio::runtime::Runtime::new().unwrap();
-    let world = runtime.block_on(with_bucket());
+    let server = runtime.block_on(with_bucket());
     for key in [
         "a\u{1}b",
         "a\rb",
@@ -123,20 +123,20 @@ fn every_key_that_can_be_stored_can_be_listed_and_deleted() {
         "a+b c%20d",
         "😀",
     ] {
-        assert_eq!(runtime.block_on(round_trip(&world, key)), Ok(()), "{key:?}");
+        assert_eq!(runtime.block_on(round_trip(&server, key)), Ok(()), "{key:?}");
     }
     let strategy = "(\\PC|\\p{Cc}|[<&>\"'\\]+%/\u{fffe}\u{ffff}]){1,40}"
         .prop_filter("a key is not empty", |key| !key.is_empty());
     let mut runner = TestRunner::new(Config { cases: 128, failure_persistence: None, ..Config::default() });
     let ran =
-        runner.run(&strategy, |key| runtime.block_on(round_trip(&world, &key)).map_err(TestCaseError::fail));
+        runner.run(&strategy, |key| runtime.block_on(round_trip(&server, &key)).map_err(TestCaseError::fail));
     ran.unwrap();
-    runtime.block_on(world.stop());
+    runtime.block_on(server.stop());
 }
 
 #[tokio::test]
 async fn all_xml_encodings_of_a_key_are_equivalent() {
-    let world = with_bucket().await;
+    let server = with_bucket().await;
     for (written, key) in [
         ("a&amp;b", "a&b"),
         ("a&#60;b", "a<b"),
@@ -145,36 +145,36 @@ async fn all_xml_encodings_of_a_key_are_equivalent() {
         ("<![CDATA[plain]]>", "plain"),
     ] {
         for key in ["a&b", "a<b", "ab", "plain"] {
-            send_ok(&world, Call::new("PUT", &format!("/photos/{}", encoded(key)), ALICE).body("x")).await;
+            send_ok(&server, Call::new("PUT", &format!("/photos/{}", encoded(key)), ALICE).body("x")).await;
         }
         let delete = format!("<Delete><Object><Key>{written}</Key></Object></Delete>");
-        send_ok(&world, Call::new("POST", "/photos?delete", ALICE).body(delete)).await;
-        let left = send_ok(&world, Call::new("GET", "/photos", ALICE)).await.text();
+        send_ok(&server, Call::new("POST", "/photos?delete", ALICE).body(delete)).await;
+        let left = send_ok(&server, Call::new("GET", "/photos", ALICE)).await.text();
         let mut expected = vec!["a&b", "a<b", "ab", "plain"];
         expected.retain(|known| *known != key);
         assert_eq!(keys(&left, false).unwrap(), expected, "{written}");
     }
-    world.stop().await;
+    server.stop().await;
 }
 
 #[tokio::test]
 async fn xml_is_parsed_like_s3() {
-    let world = with_bucket().await;
-    send_ok(&world, Call::new("PUT", "/photos/k", ALICE).body("x")).await;
+    let server = with_bucket().await;
+    send_ok(&server, Call::new("PUT", "/photos/k", ALICE).body("x")).await;
     let delete = "\u{feff}<?xml version=\"1.0\"?>\r\n<s3:Delete xmlns:s3=\"http://s3.amazonaws.com/doc/2006-03-01/\">\r\n\
                   \t<s3:Quiet>1</s3:Quiet>\r\n\t<s3:Object><s3:Key>k</s3:Key></s3:Object>\r\n</s3:Delete>\r\n";
-    let quiet = send_ok(&world, Call::new("POST", "/photos?delete", ALICE).body(delete)).await;
+    let quiet = send_ok(&server, Call::new("POST", "/photos?delete", ALICE).body(delete)).await;
     assert!(!quiet.text().contains("<Deleted>"), "{}", quiet.text());
-    assert_eq!(world.model.counts(), (0, 0));
+    assert_eq!(server.model.counts(), (0, 0));
 
     // Of a key that XML 1.0 does not have: all answers are well-formed.
-    let started = send_ok(&world, Call::new("POST", "/photos/a%01?uploads", ALICE)).await.text();
+    let started = send_ok(&server, Call::new("POST", "/photos/a%01?uploads", ALICE)).await.text();
     assert_eq!(keys(&started, false), Ok(Vec::new()));
     let id = started.split_once("<UploadId>").unwrap().1.split_once('<').unwrap().0;
     let part = Call::new("PUT", &format!("/photos/a%01?partNumber=1&uploadId={id}"), ALICE).body("hello");
-    let etag = send_ok(&world, part).await.headers["etag"].to_str().unwrap().to_owned();
+    let etag = send_ok(&server, part).await.headers["etag"].to_str().unwrap().to_owned();
     let listed =
-        send_ok(&world, Call::new("GET", &format!("/photos/a%01?uploadId={id}"), ALICE)).await.text();
+        send_ok(&server, Call::new("GET", &format!("/photos/a%01?uploadId={id}"), ALICE)).await.text();
     assert_eq!(keys(&listed, false), Ok(Vec::new()));
     let complete = |part: &str| {
         let list = format!("<CompletedMultipartUpload><Part>{part}</Part></CompletedMultipartUpload>");
@@ -186,7 +186,7 @@ async fn xml_is_parsed_like_s3() {
         (number("1") + "<Unknown/>", "MalformedXML"),
         (number("1") + "<ChecksumSHA512>a</ChecksumSHA512>", "InvalidRequest"),
     ] {
-        let response = complete(&rejected).send(world.address).await;
+        let response = complete(&rejected).send(server.address).await;
         assert_eq!(
             (response.status, response.code().as_str()),
             (StatusCode::BAD_REQUEST, code),
@@ -194,51 +194,51 @@ async fn xml_is_parsed_like_s3() {
         );
         assert!(response.text().contains("<Message>"), "{}", response.text());
     }
-    let done = send_ok(&world, complete(&number("\n1\n"))).await.text();
+    let done = send_ok(&server, complete(&number("\n1\n"))).await.text();
     assert_eq!(keys(&done, false), Ok(Vec::new()));
-    assert_eq!(send_ok(&world, Call::new("GET", "/photos/a%01", ALICE)).await.text(), "hello");
-    world.stop().await;
+    assert_eq!(send_ok(&server, Call::new("GET", "/photos/a%01", ALICE)).await.text(), "hello");
+    server.stop().await;
 }
 
 #[tokio::test]
 async fn xml_objects_are_returned_unchanged() {
-    let world = with_bucket().await;
+    let server = with_bucket().await;
     let put = Call::new("PUT", "/photos/k", ALICE).header("content-type", "application/xml");
-    send_ok(&world, put.body("<a>\u{1}\r\u{fffe}</a>")).await;
-    assert_eq!(send_ok(&world, Call::new("GET", "/photos/k", ALICE)).await.text(), "<a>\u{1}\r\u{fffe}</a>");
-    world.stop().await;
+    send_ok(&server, put.body("<a>\u{1}\r\u{fffe}</a>")).await;
+    assert_eq!(send_ok(&server, Call::new("GET", "/photos/k", ALICE)).await.text(), "<a>\u{1}\r\u{fffe}</a>");
+    server.stop().await;
 }
 
 #[tokio::test]
 async fn plus_in_copy_source_is_a_space() {
-    let world = with_bucket().await;
+    let server = with_bucket().await;
     for (path, body) in [("a%20b", "space"), ("a%2Bb", "plus"), ("%C3%A4", "letter")] {
-        send_ok(&world, Call::new("PUT", &format!("/photos/{path}"), ALICE).body(body)).await;
+        send_ok(&server, Call::new("PUT", &format!("/photos/{path}"), ALICE).body(body)).await;
     }
-    let started = send_ok(&world, Call::new("POST", "/photos/parts?uploads", ALICE)).await.text();
+    let started = send_ok(&server, Call::new("POST", "/photos/parts?uploads", ALICE)).await.text();
     let id = started.split_once("<UploadId>").unwrap().1.split_once('<').unwrap().0;
     for (source, body) in [("a+b", "space"), ("a%20b", "space"), ("a%2Bb", "plus"), ("%C3%A4", "letter")] {
         let source = format!("/photos/{source}");
         let copy = |to: &str| Call::new("PUT", to, ALICE).header("x-amz-copy-source", &source);
-        send_ok(&world, copy("/photos/copy")).await;
-        let copied = send_ok(&world, Call::new("GET", "/photos/copy", ALICE)).await;
+        send_ok(&server, copy("/photos/copy")).await;
+        let copied = send_ok(&server, Call::new("GET", "/photos/copy", ALICE)).await;
         assert_eq!(copied.text(), body, "{source}");
-        let part = send_ok(&world, copy(&format!("/photos/parts?partNumber=1&uploadId={id}"))).await.text();
+        let part = send_ok(&server, copy(&format!("/photos/parts?partNumber=1&uploadId={id}"))).await.text();
         let etag = copied.headers["etag"].to_str().unwrap();
         assert!(part.replace("&quot;", "\"").contains(etag), "{source}: {part}");
     }
-    world.stop().await;
+    server.stop().await;
 }
 
 #[tokio::test]
 async fn checksums_of_all_kinds_are_verified() {
-    let world = with_bucket().await;
-    let started = send_ok(&world, Call::new("POST", "/photos/parts?uploads", ALICE)).await.text();
+    let server = with_bucket().await;
+    let started = send_ok(&server, Call::new("POST", "/photos/parts?uploads", ALICE)).await.text();
     let id = started.split_once("<UploadId>").unwrap().1.split_once('<').unwrap().0;
     let part = format!("/photos/parts?partNumber=1&uploadId={id}");
-    let code = async |call: Call| call.send(world.address).await.code();
+    let code = async |call: Call| call.send(server.address).await.code();
     // Of `hello world`, computed with `awscrt.checksums` and Python's hashlib.
-    for (kind, right) in [
+    for (kind, correct) in [
         ("md5", "XrY7u+Ae7tCTyyK7j1rNww==".to_owned()),
         ("sha512", STANDARD.encode(aws_lc_rs::digest::digest(&SHA512, b"hello world"))),
         ("xxhash64", "RatnNLIeaWg=".to_owned()),
@@ -247,13 +247,13 @@ async fn checksums_of_all_kinds_are_verified() {
     ] {
         let name = format!("x-amz-checksum-{kind}");
         for path in ["/photos/k", &part] {
-            let put = |body: &'static str| Call::new("PUT", path, ALICE).header(&name, &right).body(body);
-            send_ok(&world, put("hello world")).await;
+            let put = |body: &'static str| Call::new("PUT", path, ALICE).header(&name, &correct).body(body);
+            send_ok(&server, put("hello world")).await;
             assert_eq!(code(put("hello worlds")).await, "BadDigest", "{kind}");
             let algorithm = put("hello world").header("x-amz-sdk-checksum-algorithm", &kind.to_uppercase());
-            send_ok(&world, algorithm).await;
+            send_ok(&server, algorithm).await;
         }
-        let delete = Call::new("POST", "/photos?delete", ALICE).header(&name, &right);
+        let delete = Call::new("POST", "/photos?delete", ALICE).header(&name, &correct);
         let list = "<Delete><Object><Key>k</Key></Object></Delete>";
         assert_eq!(code(delete.body(list)).await, "BadDigest", "{kind}");
         // Where no bytes come that it could be held against.
@@ -261,7 +261,7 @@ async fn checksums_of_all_kinds_are_verified() {
         let complete = Call::new("POST", &format!("/photos/parts?uploadId={id}"), ALICE).body("<a/>");
         let create = Call::new("POST", "/photos/other?uploads", ALICE);
         for call in [copy.clone(), complete, create.clone()] {
-            assert_eq!(code(call.header(&name, &right)).await, "InvalidRequest", "{kind}");
+            assert_eq!(code(call.header(&name, &correct)).await, "InvalidRequest", "{kind}");
         }
         for call in [copy, create] {
             assert_eq!(
@@ -272,14 +272,14 @@ async fn checksums_of_all_kinds_are_verified() {
     }
     let unknown = Call::new("PUT", "/photos/other", ALICE).header("x-amz-checksum-blake3", "AAAA").body("a");
     assert_eq!(code(unknown).await, "InvalidRequest");
-    assert_eq!(world.model.counts(), (1, 1));
-    world.stop().await;
+    assert_eq!(server.model.counts(), (1, 1));
+    server.stop().await;
 }
 
 #[tokio::test]
 async fn chunked_document_is_verified_against_trailer() {
-    let world = with_bucket().await;
-    send_ok(&world, Call::new("PUT", "/photos/k", ALICE).body("x")).await;
+    let server = with_bucket().await;
+    send_ok(&server, Call::new("PUT", "/photos/k", ALICE).body("x")).await;
     let list = "<Delete><Object><Key>k</Key></Object></Delete>";
     let delete = |digest: &[u8]| {
         let trailer = STANDARD.encode(aws_lc_rs::digest::digest(&SHA512, digest));
@@ -290,9 +290,9 @@ async fn chunked_document_is_verified_against_trailer() {
             .payload("STREAMING-UNSIGNED-PAYLOAD-TRAILER")
             .body(body)
     };
-    assert_eq!(delete(b"other").send(world.address).await.code(), "BadDigest");
-    assert_eq!(world.model.counts(), (1, 0));
-    send_ok(&world, delete(list.as_bytes())).await;
-    assert_eq!(world.model.counts(), (0, 0));
-    world.stop().await;
+    assert_eq!(delete(b"other").send(server.address).await.code(), "BadDigest");
+    assert_eq!(server.model.counts(), (1, 0));
+    send_ok(&server, delete(list.as_bytes())).await;
+    assert_eq!(server.model.counts(), (0, 0));
+    server.stop().await;
 }

@@ -167,13 +167,13 @@ async fn unknown_outcome_is_retried_only_when_safe() {
     assert!(matches!(unknown, Err(Error::OutcomeUnknown)), "{unknown:?}");
     // Who says so may overwrite.
     config.retry.overwrite = true;
-    let bold = Client::connect(config).await.unwrap();
-    let body = bold.buffer(100).await.unwrap().freeze();
+    let overwriting = Client::connect(config).await.unwrap();
+    let body = overwriting.buffer(100).await.unwrap().freeze();
     model.hangs_next.store(true, Relaxed);
-    bold.put_object("photos", "a", &body, &with(Precondition::None)).await.unwrap();
+    overwriting.put_object("photos", "a", &body, &with(Precondition::None)).await.unwrap();
     assert_eq!(model.puts.load(Relaxed), 5);
     // A push that breaks before its last byte did nothing, and is sent again whatever its condition.
-    drop((bold, client));
+    drop((overwriting, client));
     listener.wait_until_empty().await;
     listener.stop().await;
 }

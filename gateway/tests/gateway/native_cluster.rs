@@ -91,9 +91,9 @@ async fn read(client: &Client, key: &str, capacity: usize, range: Range) -> Resu
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn objects_of_every_size_round_trip_in_all_modes() {
-    let world = ClusterFixture::start().await;
+    let fixture = ClusterFixture::start().await;
     for provider in PROVIDERS {
-        let client = world.client(provider).await;
+        let client = fixture.client(provider).await;
         assert_eq!(client.transport().await.unwrap(), provider.to_string());
         for size in [0, 1, 4 << 10, 64 << 10, 1 << 20, 32 << 20] {
             let bytes = pattern(size as u64 + 1, size);
@@ -113,7 +113,7 @@ async fn objects_of_every_size_round_trip_in_all_modes() {
                 assert!(read(&client, &key, size + 7, Range::All).await.unwrap() == bytes, "{key}");
                 let end = read(&client, &key, 5, Range::Last(5)).await.unwrap();
                 assert_eq!(end, bytes[size.saturating_sub(5)..], "{key}");
-                assert!(world.read_over_http(&key).await == bytes, "{key} over HTTP");
+                assert!(fixture.read_over_http(&key).await == bytes, "{key} over HTTP");
                 let head = client.head_object("bucket", &key, &GetOptions::default()).await.unwrap();
                 assert_eq!((head.object.size, head.object.etag), (size as u64, stored.etag));
             }
@@ -122,7 +122,7 @@ async fn objects_of_every_size_round_trip_in_all_modes() {
         let bytes = pattern(77, 3_000_000);
         let call =
             Call::new("PUT", "/bucket/by-http", ROOT).header("content-length", "3000000").body(bytes.clone());
-        assert!(call.send(world.http).await.status.is_success());
+        assert!(call.send(fixture.http).await.status.is_success());
         assert!(read(&client, "by-http", 3_000_000, Range::All).await.unwrap() == bytes);
         for (range, expected) in [
             (Range::From(10, Some(20)), 10..20),
@@ -143,18 +143,18 @@ async fn objects_of_every_size_round_trip_in_all_modes() {
         assert_eq!(rejected(read(&client, "absent", 100, Range::All).await), "NoSuchKey");
     }
     assert_eq!(
-        world.gateway.free_bytes(),
-        world.cluster.gateway_config().pool_bytes - held_bytes(&world).await
+        fixture.gateway.free_bytes(),
+        fixture.cluster.gateway_config().pool_bytes - held_bytes(&fixture).await
     );
-    world.stop().await;
+    fixture.stop().await;
 }
 
 /// Memory that is not the client's pool's, which is far too small for any of this.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn caller_memory_is_used_in_place() {
-    let world = ClusterFixture::start().await;
+    let fixture = ClusterFixture::start().await;
     for provider in PROVIDERS {
-        let mut config = world.listener.config(provider, ROOT);
+        let mut config = fixture.listener.config(provider, ROOT);
         config.pool_bytes = 1 << 20;
         let client = Client::connect(config).await.unwrap();
         let mut moved = 0;
@@ -165,7 +165,7 @@ async fn caller_memory_is_used_in_place() {
                 let key = format!("own-{provider}-{size}-{mode:?}");
                 let options = PutOptions { mode, ..PutOptions::default() };
                 client.put_object("bucket", &key, &source, &options).await.unwrap();
-                assert!(world.read_over_http(&key).await == bytes, "{key} over HTTP");
+                assert!(fixture.read_over_http(&key).await == bytes, "{key} over HTTP");
                 let into = client.adopt_bytes(vec![0xee; size + 9].into_boxed_slice());
                 let at = into.as_ptr();
                 let (into, result) = client.get_object("bucket", &key, into, &GetOptions::default()).await;
@@ -201,21 +201,21 @@ async fn caller_memory_is_used_in_place() {
         }
         assert!(read(&client, &format!("own-{provider}-1-Push"), 5, Range::All).await.unwrap().len() == 1);
     }
-    world.stop().await;
+    fixture.stop().await;
 }
 
 /// What the gateway keeps aside from its start on; anything more would be a leak.
-async fn held_bytes(world: &ClusterFixture) -> usize {
-    let fresh = world.cluster.gateway().await;
-    let held = world.cluster.gateway_config().pool_bytes - fresh.free_bytes();
+async fn held_bytes(fixture: &ClusterFixture) -> usize {
+    let fresh = fixture.cluster.gateway().await;
+    let held = fixture.cluster.gateway_config().pool_bytes - fresh.free_bytes();
     fresh.shutdown().await;
     held
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn conditions_checksums_and_headers_match_s3() {
-    let world = ClusterFixture::start().await;
-    let client = world.client(Provider::Shm).await;
+    let fixture = ClusterFixture::start().await;
+    let client = fixture.client(Provider::Shm).await;
     let text = body(&client, b"hello world").await;
     let crc = Checksum { kind: ChecksumKind::Crc32, value: vec![0x0d, 0x4a, 0x11, 0x85], parts: None };
     let options = PutOptions {
@@ -303,13 +303,13 @@ async fn conditions_checksums_and_headers_match_s3() {
         "NoSuchKey"
     );
     drop((client, text));
-    world.stop().await;
+    fixture.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn listings_stream_and_uploads_complete() {
-    let world = ClusterFixture::start().await;
-    let clients = [world.client(Provider::Shm).await, world.client(Provider::Tcp).await];
+    let fixture = ClusterFixture::start().await;
+    let clients = [fixture.client(Provider::Shm).await, fixture.client(Provider::Tcp).await];
     let [client, other] = &clients;
     let empty = body(client, b"").await;
     // Long keys, so that a listing takes many messages.
@@ -372,11 +372,11 @@ async fn listings_stream_and_uploads_complete() {
     let options = CompleteOptions { size: Some((10 << 20) + 1000), ..CompleteOptions::default() };
     let done = other.complete_upload("bucket", "big", &upload, &parts, &options).await.unwrap();
     assert_eq!(done.etag.parts, Some(3));
-    let conflict =
+    let repeated =
         client.complete_upload("bucket", "big", &upload, &parts, &CompleteOptions::default()).await.unwrap();
-    assert_eq!(conflict.etag, done.etag, "completing again answers as before");
+    assert_eq!(repeated.etag, done.etag, "completing again answers as before");
     let whole = [&large[..], &large, &small].concat();
-    assert!(world.read_over_http("big").await == whole);
+    assert!(fixture.read_over_http("big").await == whole);
     assert!(read(client, "big", whole.len(), Range::All).await.unwrap() == whole);
     assert!(read(other, "big", 1000, Range::Part(3)).await.unwrap() == small);
     let upload = client.create_upload("bucket", "gone", &Headers::default(), None).await.unwrap();
@@ -386,16 +386,16 @@ async fn listings_stream_and_uploads_complete() {
         Some("NoSuchUpload")
     );
     drop((clients, empty));
-    world.stop().await;
+    fixture.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn calls_fall_back_to_http_without_rdma() {
-    let world = ClusterFixture::start().await;
+    let fixture = ClusterFixture::start().await;
     let mut config = ClientConfig::new(ROOT.0, ROOT.1);
     config.endpoints = vec!["tcp:127.0.0.1:1".parse().unwrap()];
     assert!(matches!(Client::connect(config.clone()).await, Err(Error::Connect(_))), "never in silence");
-    config.fallback_http = Some(format!("http://{}", world.http));
+    config.fallback_http = Some(format!("http://{}", fixture.http));
     let client = Client::connect(config).await.unwrap();
     assert_eq!(client.transport().await.unwrap(), "http");
     let bytes = pattern(9, 300_000);
@@ -412,7 +412,7 @@ async fn calls_fall_back_to_http_without_rdma() {
     assert_eq!(conflict.code(), Some("PreconditionFailed"));
     assert!(read(&client, "http", 300_000, Range::All).await.unwrap() == bytes);
     assert!(read(&client, "http", 10, Range::Last(10)).await.unwrap() == bytes[299_990..]);
-    let native = world.client(Provider::Tcp).await;
+    let native = fixture.client(Provider::Tcp).await;
     let native_head = native.head_object("bucket", "http", &GetOptions::default()).await.unwrap();
     let http_head = client.head_object("bucket", "http", &GetOptions::default()).await.unwrap();
     assert_eq!(http_head.object.headers.get("x-amz-meta-of"), Some("me"));
@@ -430,8 +430,8 @@ async fn calls_fall_back_to_http_without_rdma() {
             assert_eq!(read(reader, key, 100, Range::All).await.unwrap(), key.as_bytes(), "{key}");
         }
         client.delete_object("bucket", key, &Precondition::None).await.unwrap();
-        let mismatch = native.head_object("bucket", key, &GetOptions::default()).await.unwrap_err();
-        assert_eq!(mismatch.code(), Some("NoSuchKey"), "{key}");
+        let missing = native.head_object("bucket", key, &GetOptions::default()).await.unwrap_err();
+        assert_eq!(missing.code(), Some("NoSuchKey"), "{key}");
         assert!(read(&client, "http", 300_000, Range::All).await.unwrap() == bytes, "{key}");
     }
     let upload = client.create_upload("bucket", "parts", &Headers::default(), None).await.unwrap();
@@ -450,7 +450,7 @@ async fn calls_fall_back_to_http_without_rdma() {
         Some("NoSuchKey")
     );
     drop((client, native, content));
-    world.stop().await;
+    fixture.stop().await;
 }
 
 /// What makes no sense is refused with the same code over HTTP and natively.
@@ -506,14 +506,14 @@ async fn tampering_proxy(to: SocketAddr) -> SocketAddr {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn corruption_in_transit_over_http_is_detected() {
-    let world = ClusterFixture::start().await;
+    let fixture = ClusterFixture::start().await;
     let mut config = ClientConfig::new(ROOT.0, ROOT.1);
-    config.fallback_http = Some(format!("http://{}", tampering_proxy(world.http).await));
+    config.fallback_http = Some(format!("http://{}", tampering_proxy(fixture.http).await));
     let client = Client::connect(config).await.unwrap();
     let text = body(&client, &[0xee; 1000]).await;
     let stored = client.put_object("bucket", "k", &text, &PutOptions::default()).await;
     assert_eq!(stored.unwrap_err().code(), Some("XAmzContentSHA256Mismatch"));
-    let native = world.client(Provider::Tcp).await;
+    let native = fixture.client(Provider::Tcp).await;
     let head = native.head_object("bucket", "k", &GetOptions::default()).await;
     assert_eq!(head.unwrap_err().code(), Some("NoSuchKey"));
     native
@@ -523,12 +523,12 @@ async fn corruption_in_transit_over_http_is_detected() {
     let result = read(&client, "k", 1000, Range::All).await;
     assert!(matches!(result, Err(Error::Corrupt)), "{:?}", result.map(|bytes| bytes.len()));
     drop((client, native, text));
-    world.stop().await;
+    fixture.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn disabled_user_is_disconnected_and_client_reconnects() {
-    let world = ClusterFixture::start().await;
+    let fixture = ClusterFixture::start().await;
     let user = |enabled| User {
         access_key: "alice".into(),
         secret_key: "alice-secret".into(),
@@ -536,11 +536,11 @@ async fn disabled_user_is_disconnected_and_client_reconnects() {
         enabled,
         root: false,
     };
-    let metadata = world.gateway.metadata();
+    let metadata = fixture.gateway.metadata();
     metadata.cluster(ClusterCommand::PutUser { user: user(true) }).await.unwrap().unwrap();
     let mut raw =
-        rdma_front::RawClient::log_in(&world.listener.tcp, ("alice", "alice-secret")).await.unwrap();
-    let client = world.listener.client(Provider::Shm, ("alice", "alice-secret")).await;
+        rdma_front::RawClient::log_in(&fixture.listener.tcp, ("alice", "alice-secret")).await.unwrap();
+    let client = fixture.listener.client(Provider::Shm, ("alice", "alice-secret")).await;
     metadata.cluster(ClusterCommand::PutUser { user: user(false) }).await.unwrap().unwrap();
     let started = Instant::now();
     tokio::time::timeout(Duration::from_secs(1), raw.receive()).await.expect("within a second");
@@ -552,13 +552,13 @@ async fn disabled_user_is_disconnected_and_client_reconnects() {
     metadata.cluster(ClusterCommand::PutUser { user: user(true) }).await.unwrap().unwrap();
     let denied = client.head_object("bucket", "k", &GetOptions::default()).await.unwrap_err();
     assert_eq!(denied.code(), Some("AccessDenied"), "somebody else's bucket, on a new connection");
-    let root = world.client(Provider::Tcp).await;
+    let root = fixture.client(Provider::Tcp).await;
     let text = body(&root, b"hello").await;
     root.put_object("bucket", "k", &text, &PutOptions::default()).await.unwrap();
     root.disconnect().await;
     assert_eq!(read(&root, "k", 5, Range::All).await.unwrap(), b"hello");
     drop((raw, client, root, text));
-    world.stop().await;
+    fixture.stop().await;
 }
 
 /// In a virtual machine that has a device: `tools/with-rxe -- target/release/deps/native_cluster-… --ignored verbs::`.
@@ -569,8 +569,8 @@ mod verbs {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     #[ignore = "needs an RDMA device: tools/with-rxe"]
     async fn objects_round_trip_in_all_modes() {
-        let world = ClusterFixture::start_with(3).await;
-        let client = world.client(Provider::Verbs).await;
+        let fixture = ClusterFixture::start_with(3).await;
+        let client = fixture.client(Provider::Verbs).await;
         assert_eq!(client.transport().await.unwrap(), "verbs");
         for size in [1, 4 << 10, 1 << 20, 32 << 20] {
             let bytes = pattern(size as u64 + 1, size);
@@ -582,11 +582,11 @@ mod verbs {
                 let stored = stored.unwrap_or_else(|error| panic!("{key}: {error}"));
                 assert_eq!((&*stored.served.carrier, &*stored.served.fabric), ("verbs", "shm"));
                 assert!(read(&client, &key, size, Range::All).await.unwrap() == bytes, "{key}");
-                assert!(world.read_over_http(&key).await == bytes, "{key} over HTTP");
+                assert!(fixture.read_over_http(&key).await == bytes, "{key} over HTTP");
                 println!("{key}: the same over verbs and HTTP, {:?}", started.elapsed());
             }
         }
         drop(client);
-        world.stop().await;
+        fixture.stop().await;
     }
 }

@@ -27,7 +27,7 @@ async fn data_and_keys_are_encrypted_on_the_wire() {
     let Endpoint::Tcp(address) = listener.endpoint(Provider::Tcp) else { panic!("not over TCP") };
     let text: Vec<u8> = (0..100_000_u32).flat_map(|at| at.wrapping_mul(0x9e37_79b9).to_le_bytes()).collect();
     let key = "a name of sixty-four bytes, so that pieces of it would be noticed";
-    for (encryption, is_read) in [(Always, false), (Never, true)] {
+    for (encryption, is_readable) in [(Always, false), (Never, true)] {
         let recorder = Recorder::in_front_of(address).await;
         let client = Client::connect(config(Endpoint::Tcp(recorder.address), encryption)).await.unwrap();
         // In a slot, and by a READ of the client's memory.
@@ -38,8 +38,8 @@ async fn data_and_keys_are_encrypted_on_the_wire() {
             assert_eq!(result.unwrap().bytes, bytes);
             assert!(buffer.unwrap()[..] == text[..bytes]);
         }
-        assert_eq!(recorder.count_leaked_chunks(&text) > 0, is_read, "{encryption}");
-        assert_eq!(recorder.count_leaked_chunks(key.as_bytes()) > 0, is_read, "{encryption}");
+        assert_eq!(recorder.count_leaked_chunks(&text) > 0, is_readable, "{encryption}");
+        assert_eq!(recorder.count_leaked_chunks(key.as_bytes()) > 0, is_readable, "{encryption}");
     }
     listener.stop().await;
 }

@@ -40,9 +40,9 @@ fn request(key: &str, operation: Operation) -> Request {
     Request { bucket: "photos".into(), key: key.into(), expected_owner: None, operation }
 }
 
-fn put(bytes: &[u8], size: u64, how: TransferMode) -> Operation {
+fn put(bytes: &[u8], size: u64, mode: TransferMode) -> Operation {
     let digest = *blake3::hash(bytes).as_bytes();
-    let content = Content { size, digest, md5: None, checksum: None, checksum_kind: None, mode: how };
+    let content = Content { size, digest, md5: None, checksum: None, checksum_kind: None, mode };
     Operation::Put { headers: Headers::default(), precondition: Precondition::None, content }
 }
 
@@ -190,11 +190,10 @@ async fn out_of_sequence_frame_ends_session() {
         let mut raw = RawClient::log_in(&at, ALICE).await.unwrap();
         let mut mirrored = RawClient::log_in(&at, ALICE).await.unwrap();
         mirrored.send_request(1, request("k", head())).await;
-        let tenfour_rdma::Received::Message(server_greeting) = mirrored.connection.recv().await.unwrap()
-        else {
+        let tenfour_rdma::Received::Message(reply) = mirrored.connection.recv().await.unwrap() else {
             panic!()
         };
-        mirrored.assert_disconnected_by(server_greeting).await;
+        mirrored.assert_disconnected_by(reply).await;
         // Of another session of the same user.
         let mut other = RawClient::log_in(&at, ALICE).await.unwrap();
         let frame = other.frame(&ToGateway::Request { id: 1, request: request("k", head()) });
@@ -391,19 +390,19 @@ type Change = fn(&mut tenfour_metadata_client::api::Config);
 async fn time_to_termination(change: Change) -> Duration {
     let model = model().await;
     let listener = RdmaFront::open(model.clone(), |_| {}).await;
-    let mut raws = Vec::new();
+    let mut clients = Vec::new();
     for provider in PROVIDERS {
-        raws.push(RawClient::log_in(&listener.endpoint(provider), ALICE).await.unwrap());
+        clients.push(RawClient::log_in(&listener.endpoint(provider), ALICE).await.unwrap());
     }
     let bob = RawClient::log_in(&listener.tcp, BOB).await.unwrap();
     model.change(change);
     let started = Instant::now();
-    for raw in &mut raws {
+    for raw in &mut clients {
         let notice = timeout(Duration::from_secs(60), raw.receive()).await.expect("told");
         assert!(matches!(notice, Some(ToClient::Closing(error)) if error.code == "AccessDenied"));
     }
     let elapsed = started.elapsed();
-    for raw in &mut raws {
+    for raw in &mut clients {
         raw.assert_disconnected().await;
     }
     assert!(bob.connection.is_connected(), "others stay");
@@ -520,8 +519,9 @@ async fn pull_rejection_waits_for_pending_reads() {
     let bytes = vec![3; 2 << 20];
     let source = raw.frozen(&bytes).await;
     let grant = raw.connection.grant_read(source, 0..bytes.len(), Duration::from_secs(60)).unwrap();
-    let how = TransferMode::Pull(vec![grant.remote()]);
-    raw.send_request(1, request(&format!("k{IMPATIENT_SUFFIX}"), put(&bytes, bytes.len() as u64, how))).await;
+    let mode = TransferMode::Pull(vec![grant.remote()]);
+    raw.send_request(1, request(&format!("k{IMPATIENT_SUFFIX}"), put(&bytes, bytes.len() as u64, mode)))
+        .await;
     tokio::select! {
         biased;
         () = tokio::time::sleep(Duration::from_millis(200)) => {}

@@ -95,19 +95,19 @@ async fn attributes_are_kept(client: &Client, key: &str) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn versions_are_written_read_listed_and_removed() {
-    let world = ClusterFixture::start().await;
-    let client = world.client(Provider::Tcp).await;
+    let fixture = ClusterFixture::start().await;
+    let client = fixture.client(Provider::Tcp).await;
     let stored =
         client.put_version(BUCKET, "old", &body(&client, b"old").await, &PutOptions::default()).await;
     assert_eq!(stored.unwrap().1, None, "the bucket keeps no versions");
     let enabled = "<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>";
     let enable = Call::new("PUT", "/bucket?versioning", ("root", "secret")).body(enabled);
-    let response = enable.send(world.http).await;
+    let response = enable.send(fixture.http).await;
     assert!(response.status.is_success(), "{}", response.text());
     let mut config = ClientConfig::new("root", "secret");
-    config.fallback_http = Some(format!("http://{}", world.http));
+    config.fallback_http = Some(format!("http://{}", fixture.http));
     let http = Client::connect(config).await.unwrap();
-    let shm = world.client(Provider::Shm).await;
+    let shm = fixture.client(Provider::Shm).await;
     for client in [&client, &shm, &http] {
         let transport = client.transport().await.unwrap();
         versions_are_kept(client, &transport).await;
@@ -115,5 +115,5 @@ async fn versions_are_written_read_listed_and_removed() {
         assert_eq!(read(client, "old", "null").await.unwrap(), b"old");
     }
     drop((client, shm, http));
-    world.stop().await;
+    fixture.stop().await;
 }

@@ -74,10 +74,10 @@ impl Stream {
     pub(crate) fn new(context: &Arc<Context>) -> Result<Self, DeviceError> {
         let stream =
             result::stream::create(result::stream::StreamKind::NonBlocking).in_call("cuStreamCreate")?;
-        let mut made = Self { context: context.clone(), stream, end: ptr::null_mut() };
-        made.end =
+        let mut created = Self { context: context.clone(), stream, end: ptr::null_mut() };
+        created.end =
             result::event::create(sys::CUevent_flags::CU_EVENT_DISABLE_TIMING).in_call("cuEventCreate")?;
-        Ok(made)
+        Ok(created)
     }
 
     /// # Safety

@@ -121,9 +121,9 @@ fn faulty(
 ) -> Option<(DeviceCodec<FaultyDevice>, Arc<Counters>, Arc<FaultSwitch>)> {
     let kernels = compiled()?;
     let switch = Arc::new(FaultSwitch(Mutex::new(fault), Condvar::new()));
-    let of_device = switch.clone();
+    let device_switch = switch.clone();
     let open = move || {
-        Ok(FaultyDevice { device: HostDevice::new(kernels), switch: of_device, started: Instant::now() })
+        Ok(FaultyDevice { device: HostDevice::new(kernels), switch: device_switch, started: Instant::now() })
     };
     let counters = Arc::<Counters>::default();
     let engine = Engine::start(open, timeout, Duration::from_secs(60)).unwrap();
@@ -177,11 +177,11 @@ fn healthy_device_is_used() {
 /// Each way to fail, from the first stripe on and in the middle, with callers from all sides.
 #[test]
 fn device_faults_are_invisible_to_callers() {
-    let loud = std::panic::take_hook();
+    let default_hook = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |info| {
         // A test of a panic is not one.
         if info.payload().downcast_ref::<&str>() != Some(&"no cuFoo") {
-            loud(info);
+            default_hook(info);
         }
     }));
     let faults = [

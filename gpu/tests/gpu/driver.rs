@@ -63,10 +63,10 @@ mod with_another_driver {
     #[test]
     #[ignore = "wants the driver of the test below"]
     fn old_driver_is_reported() {
-        let sender = Gpu::open(best(), When::Always, 1).unwrap_err().to_string();
+        let message = Gpu::open(best(), When::Always, 1).unwrap_err().to_string();
         assert!(
-            sender.contains("cuModuleLoadData") && sender.contains("device 0: no device, sm_90"),
-            "{sender}"
+            message.contains("cuModuleLoadData") && message.contains("device 0: no device, sm_90"),
+            "{message}"
         );
     }
 
@@ -170,8 +170,8 @@ fn runs_against_mock_driver() {
         ("release_frees_all_resources", ("TENFOUR_TEST_RELEASED", released.to_str().unwrap()), 1),
     ] {
         let done = run(dir.path(), tests, variable);
-        let sender = String::from_utf8_lossy(&done.stdout);
-        let is_good = done.status.success() && sender.contains(&format!("{passed} passed; 0 failed"));
-        assert!(is_good, "{sender}{}", String::from_utf8_lossy(&done.stderr));
+        let stdout = String::from_utf8_lossy(&done.stdout);
+        let is_good = done.status.success() && stdout.contains(&format!("{passed} passed; 0 failed"));
+        assert!(is_good, "{stdout}{}", String::from_utf8_lossy(&done.stderr));
     }
 }

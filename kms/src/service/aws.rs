@@ -212,10 +212,13 @@ mod tests {
             (short_form.access_key, short_form.secret_key, short_form.session_token),
             ("AK", "a=b", None)
         );
-        let amazons =
+        let aws_form =
             "[default]\naws_access_key_id = AK\naws_secret_access_key=s\naws_session_token = t\nregion = x\n";
-        let amazons = Credentials::parse(amazons, None).unwrap();
-        assert_eq!((amazons.access_key, amazons.secret_key, amazons.session_token), ("AK", "s", Some("t")));
+        let aws_form = Credentials::parse(aws_form, None).unwrap();
+        assert_eq!(
+            (aws_form.access_key, aws_form.secret_key, aws_form.session_token),
+            ("AK", "s", Some("t"))
+        );
         assert!(Credentials::parse("access_key = \"AK\"", None).is_err());
     }
 
@@ -224,17 +227,17 @@ mod tests {
         let default = "[default]\naws_access_key_id = D\naws_secret_access_key = d\n";
         let other =
             "[profile kms]\naws_access_key_id = K\naws_secret_access_key = k\naws_session_token = t\n";
-        let parse_response = |text: &str, profile| {
+        let parse_profile = |text: &str, profile| {
             let found = Credentials::parse(text, profile).ok()?;
             Some([found.access_key, found.secret_key, found.session_token.unwrap_or("-")].concat())
         };
         for text in [format!("{default}{other}"), format!("{other}{default}")] {
-            assert_eq!(parse_response(&text, None).as_deref(), Some("Dd-"));
-            assert_eq!(parse_response(&text, Some("kms")).as_deref(), Some("Kkt"));
-            assert_eq!(parse_response(&text, Some("missing")), None);
+            assert_eq!(parse_profile(&text, None).as_deref(), Some("Dd-"));
+            assert_eq!(parse_profile(&text, Some("kms")).as_deref(), Some("Kkt"));
+            assert_eq!(parse_profile(&text, Some("missing")), None);
         }
-        assert_eq!(parse_response(other, None).as_deref(), Some("Kkt"));
-        assert_eq!(parse_response(&format!("{other}{}", default.replace("default", "second")), None), None);
+        assert_eq!(parse_profile(other, None).as_deref(), Some("Kkt"));
+        assert_eq!(parse_profile(&format!("{other}{}", default.replace("default", "second")), None), None);
     }
 
     #[test]

@@ -110,13 +110,13 @@ impl Client {
         {
             return Err(KeyError::Unavailable(reason.clone()));
         }
-        let (mut pause, mut reason) = (FIRST_BACKOFF, String::new());
+        let (mut backoff, mut reason) = (FIRST_BACKOFF, String::new());
         for attempt in 1..=ATTEMPTS_MAX {
-            let responded = timeout(self.attempt_timeout.scaled(), async {
-                let _turn = self.permits.acquire().await?;
+            let attempt_future = timeout(self.attempt_timeout.scaled(), async {
+                let _permit = self.permits.acquire().await?;
                 self.attempt(call).await
             });
-            match responded.await {
+            match attempt_future.await {
                 Ok(Ok(response)) => {
                     *self.last_failure.lock() = None;
                     return Ok(response);
@@ -127,8 +127,8 @@ impl Client {
                 }
             }
             if attempt < ATTEMPTS_MAX {
-                sleep(pause.scaled()).await;
-                pause *= 2;
+                sleep(backoff.scaled()).await;
+                backoff *= 2;
             }
         }
         tracing::warn!(url = self.url, "request to the key service failed: {reason}");

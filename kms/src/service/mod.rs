@@ -187,9 +187,12 @@ impl Services {
             let ids = service.keys.iter().filter(|key| *key != WILDCARD_KEY).chain(&service.default_key);
             let ids: BTreeSet<&String> = ids.collect();
             for id in ids {
-                let (held, started) = (ServiceKey { id, service }, Instant::now());
-                let response = match held.generate(b"check", None).await {
-                    Ok(made) => held.decrypt(&made.wrapped, b"check", None).await.map(|_| started.elapsed()),
+                let (service_key, started) = (ServiceKey { id, service }, Instant::now());
+                let response = match service_key.generate(b"check", None).await {
+                    Ok(generated) => service_key
+                        .decrypt(&generated.wrapped, b"check", None)
+                        .await
+                        .map(|_| started.elapsed()),
                     Err(error) => Err(error),
                 };
                 responses.push((format!("{}, key {id}", service.client.url()), response));
@@ -234,54 +237,56 @@ impl ServiceKey<'_> {
     pub async fn wrap(
         &self,
         key: &DataKey,
-        bound_to: &[u8],
+        associated_data: &[u8],
         client_context: Option<&str>,
         is_shared: bool,
     ) -> Result<Vec<u8>, KeyError> {
-        let name = digest(&[self.id.as_bytes(), bound_to]);
-        let known = is_shared.then(|| self.service.shared.get(&name)).flatten();
-        let made = match known {
-            Some(made) => made,
+        let name = digest(&[self.id.as_bytes(), associated_data]);
+        let cached = is_shared.then(|| self.service.shared.get(&name)).flatten();
+        let generated = match cached {
+            Some(generated) => generated,
             None => {
-                let made = self.generate(bound_to, client_context).await?;
-                self.service.unwrapped.put(digest(&[&made.wrapped, bound_to]), made.key.clone());
+                let generated = self.generate(associated_data, client_context).await?;
+                self.service
+                    .unwrapped
+                    .put(digest(&[&generated.wrapped, associated_data]), generated.key.clone());
                 if is_shared {
-                    self.service.shared.put(name, made.clone());
+                    self.service.shared.put(name, generated.clone());
                 }
-                made
+                generated
             }
         };
-        Ok([WrappingKey::from_data_key(made.key).wrap(key, bound_to), made.wrapped].concat())
+        Ok([WrappingKey::from_data_key(generated.key).wrap(key, associated_data), generated.wrapped].concat())
     }
 
     /// The data key that was wrapped so.
     pub async fn unwrap(
         &self,
         wrapped: &[u8],
-        bound_to: &[u8],
+        associated_data: &[u8],
         client_context: Option<&str>,
     ) -> Result<DataKey, KeyError> {
         let (wrapped, wrapped_key) = wrapped.split_at_checked(WRAPPED_BYTES).ok_or(KeyError::Damaged)?;
-        let name = digest(&[wrapped_key, bound_to]);
+        let name = digest(&[wrapped_key, associated_data]);
         let key = match self.service.unwrapped.get(&name) {
             Some(key) => key,
             None => {
-                let key = self.decrypt(wrapped_key, bound_to, client_context).await?;
+                let key = self.decrypt(wrapped_key, associated_data, client_context).await?;
                 self.service.unwrapped.put(name, key.clone());
                 key
             }
         };
-        WrappingKey::from_data_key(key).unwrap(wrapped, bound_to).map_err(|_| KeyError::Damaged)
+        WrappingKey::from_data_key(key).unwrap(wrapped, associated_data).map_err(|_| KeyError::Damaged)
     }
 
     async fn generate(
         &self,
-        bound_to: &[u8],
+        associated_data: &[u8],
         client_context: Option<&str>,
     ) -> Result<GeneratedKey, KeyError> {
         let client = &self.service.client;
         match &self.service.engine {
-            Engine::Vault(vault) => vault.generate_data_key(client, self.id, bound_to).await,
+            Engine::Vault(vault) => vault.generate_data_key(client, self.id, associated_data).await,
             Engine::Aws(aws) => aws.generate_data_key(client, self.id, client_context).await,
         }
     }
@@ -289,12 +294,12 @@ impl ServiceKey<'_> {
     async fn decrypt(
         &self,
         wrapped_key: &[u8],
-        bound_to: &[u8],
+        associated_data: &[u8],
         client_context: Option<&str>,
     ) -> Result<DataKey, KeyError> {
         let client = &self.service.client;
         match &self.service.engine {
-            Engine::Vault(vault) => vault.decrypt(client, self.id, wrapped_key, bound_to).await,
+            Engine::Vault(vault) => vault.decrypt(client, self.id, wrapped_key, associated_data).await,
             Engine::Aws(aws) => aws.decrypt(client, self.id, wrapped_key, client_context).await,
         }
     }

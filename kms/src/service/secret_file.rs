@@ -29,8 +29,8 @@ impl SecretFile {
 
     /// What it has, as of a few seconds ago.
     pub async fn text(&self) -> Result<SecretText, KeyError> {
-        let known = self.cached.lock().clone();
-        match known {
+        let cached = self.cached.lock().clone();
+        match cached {
             Some((at, text)) if at.elapsed() < RELOAD_INTERVAL => Ok(text),
             _ => self.read().await,
         }

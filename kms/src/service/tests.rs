@@ -168,7 +168,7 @@ fn kms_request(key: &str, context: Option<&str>, bucket_key: bool) -> Encryption
     EncryptionRequest::Kms { key_id: Some(key.to_owned()), context: context.map(str::to_owned), bucket_key }
 }
 
-async fn make(
+async fn generate_key(
     keys: &KeyManager,
     request: &EncryptionRequest,
 ) -> Result<([u8; KEY_BYTES], Encryption), KeyError> {
@@ -177,7 +177,7 @@ async fn make(
         .map(|(key, encryption)| (*key.bytes(), encryption))
 }
 
-async fn open(keys: &KeyManager, encryption: &Encryption) -> Result<[u8; KEY_BYTES], KeyError> {
+async fn unwrap_data_key(keys: &KeyManager, encryption: &Encryption) -> Result<[u8; KEY_BYTES], KeyError> {
     keys.unwrap_data_key(&Config::default(), encryption, None).await.map(|key| *key.bytes())
 }
 
@@ -192,22 +192,26 @@ async fn vault_wraps_keys_and_results_are_cached() {
     let (service, dir) = (MockKeyService::new("t1"), tempfile::tempdir().unwrap());
     let config = vault(&service.listen().await, &token(dir.path(), "t1\n"));
     let keys = gateway(&config);
-    let (key, encryption) = make(&keys, &kms_request("orders", Some("{\"a\":\"b\"}"), false)).await.unwrap();
-    assert_eq!(open(&keys, &encryption).await.unwrap(), key);
+    let (key, encryption) =
+        generate_key(&keys, &kms_request("orders", Some("{\"a\":\"b\"}"), false)).await.unwrap();
+    assert_eq!(unwrap_data_key(&keys, &encryption).await.unwrap(), key);
     assert_eq!(service.requests.lock().len(), 1, "what it made is known");
     let other = gateway(&config);
     for _ in 0..3 {
-        assert_eq!(open(&other, &encryption).await.unwrap(), key);
+        assert_eq!(unwrap_data_key(&other, &encryption).await.unwrap(), key);
     }
     assert_eq!(
         *service.requests.lock(),
         ["/v1/transit/datakey/plaintext/orders", "/v1/transit/decrypt/orders"]
     );
     let moved = Encryption { context: None, ..encryption.clone() };
-    assert_eq!(open(&other, &moved).await, Err(KeyError::Damaged));
-    assert_eq!(make(&keys, &kms_request("none", None, false)).await, Err(KeyError::NoSuchKey("none".into())));
+    assert_eq!(unwrap_data_key(&other, &moved).await, Err(KeyError::Damaged));
+    assert_eq!(
+        generate_key(&keys, &kms_request("none", None, false)).await,
+        Err(KeyError::NoSuchKey("none".into()))
+    );
     let foreign = Encryption { key_id: "elsewhere".into(), ..encryption };
-    assert!(open(&keys, &foreign).await.unwrap_err().to_string().contains("no `[[kms]]` entry"));
+    assert!(unwrap_data_key(&keys, &foreign).await.unwrap_err().to_string().contains("no `[[kms]]` entry"));
 }
 
 #[tokio::test]
@@ -215,11 +219,12 @@ async fn bucket_key_needs_one_request_for_many_objects() {
     let (service, dir) = (MockKeyService::new("t"), tempfile::tempdir().unwrap());
     let keys = gateway(&vault(&service.listen().await, &token(dir.path(), "t")));
     let shared = kms_request("orders", None, true);
-    let (first, second) = (make(&keys, &shared).await.unwrap(), make(&keys, &shared).await.unwrap());
+    let (first, second) =
+        (generate_key(&keys, &shared).await.unwrap(), generate_key(&keys, &shared).await.unwrap());
     assert_ne!(first.0, second.0, "each object has a key of its own");
     assert_eq!(service.requests.lock().len(), 1);
-    make(&keys, &kms_request("orders", None, false)).await.unwrap();
-    make(&keys, &kms_request("orders", None, false)).await.unwrap();
+    generate_key(&keys, &kms_request("orders", None, false)).await.unwrap();
+    generate_key(&keys, &kms_request("orders", None, false)).await.unwrap();
     assert_eq!(service.requests.lock().len(), 3);
 }
 
@@ -229,24 +234,24 @@ async fn renewed_token_is_reloaded_and_outage_fails_fast() {
     let file = token(dir.path(), "t1");
     let keys = gateway(&vault(&service.listen().await, &file));
     let object = kms_request("orders", None, false);
-    let (key, known) = make(&keys, &object).await.unwrap();
+    let (key, known) = generate_key(&keys, &object).await.unwrap();
     *service.token.lock() = Some("t2".into());
-    let rejected = make(&keys, &object).await.unwrap_err().to_string();
+    let rejected = generate_key(&keys, &object).await.unwrap_err().to_string();
     assert!(rejected.contains("403") && rejected.contains("permission denied"), "{rejected}");
     fs::write(&file, "t2").unwrap();
-    make(&keys, &object).await.unwrap();
+    generate_key(&keys, &object).await.unwrap();
 
     *service.token.lock() = None;
     let before = service.requests.lock().len();
-    let error = make(&keys, &object).await.unwrap_err();
+    let error = generate_key(&keys, &object).await.unwrap_err();
     assert!(matches!(&error, KeyError::Unavailable(reason) if reason.contains("503")), "{error}");
     assert_eq!(service.requests.lock().len(), before + 3);
-    assert_eq!(make(&keys, &object).await.unwrap_err(), error);
+    assert_eq!(generate_key(&keys, &object).await.unwrap_err(), error);
     assert_eq!(service.requests.lock().len(), before + 3, "it is left alone for a moment");
-    assert_eq!(open(&keys, &known).await.unwrap(), key, "what is known needs nobody");
+    assert_eq!(unwrap_data_key(&keys, &known).await.unwrap(), key, "what is known needs nobody");
     *service.token.lock() = Some("t2".into());
     tokio::time::sleep(Duration::from_millis(1100)).await;
-    make(&keys, &object).await.unwrap();
+    generate_key(&keys, &object).await.unwrap();
 }
 
 #[tokio::test]
@@ -254,7 +259,7 @@ async fn unresponsive_service_times_out() {
     let (silent, dir) = (TcpListener::bind("127.0.0.1:0").await.unwrap(), tempfile::tempdir().unwrap());
     let url = format!("http://{}", silent.local_addr().unwrap());
     let config = ServiceConfig { timeout: Duration::from_millis(50), ..vault(&url, &token(dir.path(), "t")) };
-    let error = make(&gateway(&config), &kms_request("orders", None, false)).await.unwrap_err();
+    let error = generate_key(&gateway(&config), &kms_request("orders", None, false)).await.unwrap_err();
     assert!(error.to_string().contains("no response within"), "{error}");
 }
 
@@ -269,15 +274,19 @@ async fn aws_kms_requests_are_signed_and_errors_classified() {
     };
     let keys = gateway(&config);
     let arn = "arn:aws:kms:eu-test-1:111122223333:key/1234";
-    let (key, encryption) = make(&keys, &kms_request(arn, Some("{\"a\":\"b\"}"), false)).await.unwrap();
+    let (key, encryption) =
+        generate_key(&keys, &kms_request(arn, Some("{\"a\":\"b\"}"), false)).await.unwrap();
     assert_eq!(encryption.key_id, arn);
-    assert_eq!(open(&gateway(&config), &encryption).await.unwrap(), key);
+    assert_eq!(unwrap_data_key(&gateway(&config), &encryption).await.unwrap(), key);
     assert_eq!(*service.requests.lock(), ["GenerateDataKey", "Decrypt"]);
-    let error = async |key: &str| make(&keys, &kms_request(key, None, false)).await.unwrap_err();
+    let error = async |key: &str| generate_key(&keys, &kms_request(key, None, false)).await.unwrap_err();
     assert_eq!(error("disabled").await, KeyError::Disabled("disabled".into()));
     assert!(matches!(error("foreign").await, KeyError::Denied(_)));
     assert_eq!(error("missing").await, KeyError::NoSuchKey("missing".into()));
-    assert!(matches!(make(&keys, &kms_request(arn, Some("[]"), false)).await, Err(KeyError::Rejected(_))));
+    assert!(matches!(
+        generate_key(&keys, &kms_request(arn, Some("[]"), false)).await,
+        Err(KeyError::Rejected(_))
+    ));
 }
 
 #[tokio::test]
@@ -288,13 +297,16 @@ async fn default_key_is_used_when_none_is_named() {
         ..vault(&service.listen().await, &token(dir.path(), "t"))
     };
     let keys = gateway(&config);
-    for kms_request in [
+    for request in [
         EncryptionRequest::S3,
         EncryptionRequest::S3,
         EncryptionRequest::Kms { key_id: None, context: None, bucket_key: true },
     ] {
-        let (key, encryption) = make(&keys, &kms_request).await.unwrap();
-        assert_eq!((encryption.key_id.as_str(), open(&keys, &encryption).await.unwrap()), ("orders", key));
+        let (key, encryption) = generate_key(&keys, &request).await.unwrap();
+        assert_eq!(
+            (encryption.key_id.as_str(), unwrap_data_key(&keys, &encryption).await.unwrap()),
+            ("orders", key)
+        );
     }
     assert_eq!(service.requests.lock().len(), 2, "objects with SSE-S3 share");
 }
@@ -319,13 +331,15 @@ async fn service_certificate_is_verified() {
         }
     });
     let untrusting = vault(&url, &token(dir.path(), "t"));
-    let unknown =
-        make(&gateway(&untrusting), &kms_request("orders", None, false)).await.unwrap_err().to_string();
-    assert!(unknown.contains("certificate"), "{unknown}");
+    let error = generate_key(&gateway(&untrusting), &kms_request("orders", None, false))
+        .await
+        .unwrap_err()
+        .to_string();
+    assert!(error.contains("certificate"), "{error}");
     let ca_file = dir.path().join("ca.pem");
     fs::write(&ca_file, cert.pem()).unwrap();
-    let known = ServiceConfig { ca_file: Some(ca_file), ..untrusting };
-    make(&gateway(&known), &kms_request("orders", None, false)).await.unwrap();
+    let trusting = ServiceConfig { ca_file: Some(ca_file), ..untrusting };
+    generate_key(&gateway(&trusting), &kms_request("orders", None, false)).await.unwrap();
 }
 
 /// A server that ends with the test.
@@ -372,14 +386,20 @@ async fn works_with_real_vault() {
     let config = vault(&url, &file);
     let keys = gateway(&config);
     let object = kms_request("orders", Some("{\"a\":\"b\"}"), false);
-    let (key, encryption) = make(&keys, &object).await.unwrap();
+    let (key, encryption) = generate_key(&keys, &object).await.unwrap();
     set("transit/keys/orders/rotate", json!({})).await;
-    assert_eq!(open(&gateway(&config), &encryption).await.unwrap(), key);
+    assert_eq!(unwrap_data_key(&gateway(&config), &encryption).await.unwrap(), key);
     let moved = Encryption { context: None, ..encryption.clone() };
-    assert_eq!(open(&gateway(&config), &moved).await, Err(KeyError::Damaged));
-    assert_eq!(make(&keys, &kms_request("none", None, false)).await, Err(KeyError::NoSuchKey("none".into())));
+    assert_eq!(unwrap_data_key(&gateway(&config), &moved).await, Err(KeyError::Damaged));
+    assert_eq!(
+        generate_key(&keys, &kms_request("none", None, false)).await,
+        Err(KeyError::NoSuchKey("none".into()))
+    );
     set("transit/keys/orders/config", json!({ "min_decryption_version": 2 })).await;
-    assert_eq!(open(&gateway(&config), &encryption).await, Err(KeyError::Disabled("orders".into())));
+    assert_eq!(
+        unwrap_data_key(&gateway(&config), &encryption).await,
+        Err(KeyError::Disabled("orders".into()))
+    );
     let responses = Services::new(&[config]).unwrap().check().await;
     assert_eq!(responses.iter().map(|(_, response)| response.is_ok()).collect::<Vec<_>>(), [false, true]);
 }

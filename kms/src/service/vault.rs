@@ -88,8 +88,8 @@ impl Vault {
         body: &str,
     ) -> Result<ServiceResponse, KeyError> {
         // It becomes part of a path.
-        let is_known = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
-        if key.is_empty() || !key.bytes().all(is_known) || key.starts_with('.') {
+        let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
+        if key.is_empty() || !key.bytes().all(is_allowed) || key.starts_with('.') {
             return Err(KeyError::NoSuchKey(key.to_owned()));
         }
         let path = format!("/v1/{}/{operation}/{key}", self.mount);

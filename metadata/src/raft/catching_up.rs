@@ -177,18 +177,18 @@ mod tests {
 
     #[test]
     fn log_retention_is_limited_by_free_space() {
-        let mut newest = LogRetention::default();
-        (1..=10).for_each(|checkpoint| newest.record(checkpoint * 100, checkpoint * 1_000));
-        assert_eq!(newest.retained_from(10_000, 20_000), 0);
-        assert_eq!(newest.retained_from(10_000, 4_000), 500, "the entries after it are no more than this");
-        assert_eq!(newest.retained_from(12_500, 4_000), 800);
+        let mut retention = LogRetention::default();
+        (1..=10).for_each(|checkpoint| retention.record(checkpoint * 100, checkpoint * 1_000));
+        assert_eq!(retention.retained_from(10_000, 20_000), 0);
+        assert_eq!(retention.retained_from(10_000, 4_000), 500, "the entries after it are no more than this");
+        assert_eq!(retention.retained_from(12_500, 4_000), 800);
         assert_eq!(
-            newest.retained_from(12_500, 0),
+            retention.retained_from(12_500, 0),
             1_000,
             "a replica that has the last checkpoint needs no other"
         );
-        newest.record(1_100, 12_500 + RETAINED_BYTES_MAX);
-        newest.record(1_200, 12_501 + RETAINED_BYTES_MAX);
-        assert_eq!(newest.retained_from(12_501 + 2 * RETAINED_BYTES_MAX, u64::MAX), 1_100);
+        retention.record(1_100, 12_500 + RETAINED_BYTES_MAX);
+        retention.record(1_200, 12_501 + RETAINED_BYTES_MAX);
+        assert_eq!(retention.retained_from(12_501 + 2 * RETAINED_BYTES_MAX, u64::MAX), 1_100);
     }
 }

@@ -338,8 +338,8 @@ impl Group {
             let metrics = self.raft.metrics();
             let metrics = metrics.borrow();
             let index = |id: Option<LogId>| id.map_or(0, |id| id.index);
-            let nobody = BTreeMap::new();
-            let members = metrics.replication.as_ref().unwrap_or(&nobody);
+            let empty = BTreeMap::new();
+            let members = metrics.replication.as_ref().unwrap_or(&empty);
             let last = metrics.last_log_index.unwrap_or(0);
             let retained_from = checkpoint.retention.retained_from(bytes, self.log.free_disk_bytes());
             let min_matched =

@@ -239,7 +239,7 @@ impl Client {
     ) -> Result<A, CallError> {
         let link = self.link()?;
         // openraft gives up what takes longer than this, and says so in words of its own, several times a second.
-        let _late = TimeoutLogger::new(link.address(), timeout);
+        let _timeout_logger = TimeoutLogger::new(link.address(), timeout);
         self.call_on(&*link.connection().await?, timeout, kind, encode).await
     }
 
@@ -367,18 +367,18 @@ impl RaftNetwork<TypeConfig> for Client {
         _: RPCOption,
     ) -> Result<SnapshotResponse<u64>, StreamingError<TypeConfig, Fatal<u64>>> {
         let mut copy = None;
-        let brought = tokio::select! {
+        let result = tokio::select! {
             closed = cancel => Err(closed.into()),
-            brought = self.catch_up_peer(vote, snapshot, &mut copy) => brought,
+            result = self.catch_up_peer(vote, snapshot, &mut copy) => result,
         };
-        if brought.is_err() {
+        if result.is_err() {
             let GroupNetwork { group, links, catching_up, .. } = &*self.shared;
             catching_up.mark_interrupted(self.peer, Instant::now());
             if let Some(copy) = copy.filter(|copy| !copy.is_fully_sent) {
                 links.transfers.suspend(*group, self.peer, copy);
             }
         }
-        brought.map(SnapshotResponse::new)
+        result.map(SnapshotResponse::new)
     }
 
     fn backoff(&self) -> Backoff {

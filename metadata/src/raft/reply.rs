@@ -177,8 +177,8 @@ mod tests {
         outbox.schedule_flush();
         let mut frames = FrameReader::new(client.into_split().0, None).for_responses();
         assert_eq!(frames.next().await.unwrap().unwrap().kind, Kind::Rejected);
-        let respond = frames.next().await.unwrap().unwrap();
-        assert_eq!((respond.id, respond.decode::<Vec<u8>>()), (2, Some(map)));
+        let response = frames.next().await.unwrap().unwrap();
+        assert_eq!((response.id, response.decode::<Vec<u8>>()), (2, Some(map)));
         writer.abort();
     }
 }

@@ -114,8 +114,8 @@ pub(super) fn compare(
         let mut is_counted = false;
         for rows in &mut all {
             let Some(row) = rows.buffered.pop_front_if(|row| row.id == stripe) else { continue };
-            let mut again = Comparison::default();
-            let counts = if is_counted { &mut again } else { &mut *totals };
+            let mut discarded = Comparison::default();
+            let counts = if is_counted { &mut discarded } else { &mut *totals };
             let (overrides, readable) = locate_shards(map, &row, &shards, counts);
             counts.stripes += 1;
             if readable < DATA_SHARDS && !is_counted {
@@ -200,7 +200,7 @@ fn page(table: &dyn crate::table::Table, after: Option<StripeId>) -> Result<Vec<
     let mut rows = Vec::new();
     table.scan(Space::Stripes, &start, &mut |_, value| {
         rows.push(StripeRow::from_bytes(value).map_err(|error| TableError::Corrupt(error.to_string()))?);
-        Ok(if rows.len() == BATCH_ROWS { Scan::Stop } else { Scan::On })
+        Ok(if rows.len() == BATCH_ROWS { Scan::Stop } else { Scan::Continue })
     })?;
     Ok(rows)
 }

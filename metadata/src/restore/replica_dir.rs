@@ -164,26 +164,26 @@ mod tests {
     #[test]
     fn replica_is_installed_into_mount_point() {
         for is_mount_point in [false, true] {
-            let above = tempfile::tempdir().unwrap();
-            let dir = above.path().join("meta");
-            let place = ReplicaDir { dir: &dir, is_mount_point };
+            let parent = tempfile::tempdir().unwrap();
+            let dir = parent.path().join("meta");
+            let replica_dir = ReplicaDir { dir: &dir, is_mount_point };
             fill(&dir, "old");
             fs::write(dir.join("configured-id"), "2").unwrap();
             if is_mount_point {
                 fs::create_dir(dir.join(LOST_AND_FOUND)).unwrap();
             }
-            fill(&place.staging_dir(), "new");
-            write_marker(&place.staging_dir(), "all are whole").unwrap();
-            assert!(!place.is_vacant().unwrap() && place.is_occupied().unwrap());
-            assert!(matches!(place.install(), Err(RestoreError::Occupied(_))));
-            let aside = place.move_aside(7).unwrap();
+            fill(&replica_dir.staging_dir(), "new");
+            write_marker(&replica_dir.staging_dir(), "all are whole").unwrap();
+            assert!(!replica_dir.is_vacant().unwrap() && replica_dir.is_occupied().unwrap());
+            assert!(matches!(replica_dir.install(), Err(RestoreError::Occupied(_))));
+            let aside = replica_dir.move_aside(7).unwrap();
             assert_eq!(fs::read_to_string(aside.join("log/db")).unwrap(), "old");
-            assert!(place.is_vacant().unwrap() && !dir.join("configured-id").exists());
+            assert!(replica_dir.is_vacant().unwrap() && !dir.join("configured-id").exists());
             if is_mount_point {
                 // Cut off after the first entry, and taken up again.
-                fs::rename(place.staging_dir().join("log"), dir.join("log")).unwrap();
+                fs::rename(replica_dir.staging_dir().join("log"), dir.join("log")).unwrap();
             }
-            place.install().unwrap();
+            replica_dir.install().unwrap();
             for file in ["identity", "log/db"] {
                 assert_eq!(fs::read_to_string(dir.join(file)).unwrap(), "new");
             }
@@ -191,7 +191,7 @@ mod tests {
             assert!(
                 UNIX_EPOCH.elapsed().unwrap().as_millis() as u64 - marker_time_ms(&dir).unwrap() < 60_000
             );
-            assert!(!place.staging_dir().exists());
+            assert!(!replica_dir.staging_dir().exists());
         }
     }
 

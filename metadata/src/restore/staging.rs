@@ -50,9 +50,9 @@ impl StagedReplica {
         };
         identity.create(dir, &database)?;
         let (dir, groups, pending_splits) = (dir.to_owned(), Vec::new(), BTreeMap::new());
-        let mut draft = Self { dir, database, groups, pending_splits };
-        draft.open_up_to(identity.index_groups)?;
-        Ok(draft)
+        let mut staged = Self { dir, database, groups, pending_splits };
+        staged.open_up_to(identity.index_groups)?;
+        Ok(staged)
     }
 
     fn open_up_to(&mut self, last: u16) -> Result<(), RestoreError> {
@@ -89,10 +89,10 @@ impl StagedReplica {
             }
             self.open_up_to(child.0)?;
             let tables_of = |group: &MetaGroupId| self.groups.get(usize::from(group.0));
-            let (Some(whole), Some(tables)) = (tables_of(parent), tables_of(child)) else {
+            let (Some(parent_tables), Some(tables)) = (tables_of(parent), tables_of(child)) else {
                 return Err(RestoreError::Behind(*child));
             };
-            if !survivor.split_to(*child, (*parent, whole), tables)? {
+            if !survivor.split_to(*child, (*parent, parent_tables), tables)? {
                 self.pending_splits.insert(child.0, *parent);
             }
         }
@@ -168,8 +168,7 @@ impl StagedReplica {
         for (child, parent) in &self.pending_splits {
             let child = MetaGroupId(*child);
             let pending = pending_fences(group_0, *parent, usize::MAX)?;
-            let divides =
-                |fence: &Fence| matches!(fence, Fence::Split { child: tables_of, .. } if *tables_of == child);
+            let divides = |fence: &Fence| matches!(fence, Fence::Split { child: split_child, .. } if *split_child == child);
             let Some((number, _)) = pending.iter().find(|(_, fence)| divides(fence)) else {
                 return Ok(Some(child));
             };

@@ -67,14 +67,14 @@ impl Survivor {
             if let Some(reason) = tables.damage() {
                 return Err(failed(TableError::Damaged(reason)));
             }
-            let held = tables.read(|table| applied(table)).map_err(failed)?;
+            let last_applied = tables.read(|table| applied(table)).map_err(failed)?;
             let (last, purged) = logs.get(&group).map_or((None, None), |log| (log.last, log.purged));
-            if held.map(|id| id.index) < purged.map(|id| id.index) {
+            if last_applied.map(|id| id.index) < purged.map(|id| id.index) {
                 return Err(failed(TableError::Damaged(
                     "the tables are older than the start of the retained log".to_owned(),
                 )));
             }
-            match last.max(held) {
+            match last.max(last_applied) {
                 Some(last) => drop(groups.insert(group, SurvivingGroup { tables, last })),
                 // It has yet to learn it from the others.
                 None if group <= identity.index_groups => {
@@ -95,9 +95,9 @@ impl Survivor {
     pub fn backups(&self) -> Result<Backups, RestoreError> {
         let failed = |error| RestoreError::Survivor { group: 0, error };
         let Some(tables) = self.tables(0) else { return Ok(Backups::default()) };
-        let held = tables.read(|table| applied(table)).map_err(failed)?;
+        let last_applied = tables.read(|table| applied(table)).map_err(failed)?;
         let mut rest = Vec::new();
-        self.for_each_unapplied_batch(0, held, u64::MAX, &mut |entries| {
+        self.for_each_unapplied_batch(0, last_applied, u64::MAX, &mut |entries| {
             rest.extend(entries);
             Ok(())
         })?;
@@ -155,9 +155,10 @@ impl Survivor {
             return copy_tables(parent_tables, tables).map(|()| false).map_err(failed);
         };
         let is_before = |from: &&Tables| {
-            let held = from.read(|table| Ok((group_of_tables(table)?, applied(table)?)));
-            held.is_ok_and(|(group, held)| {
-                [parent, child].contains(&group) && held.is_some_and(|held| held.index <= divided)
+            let last_applied = from.read(|table| Ok((group_of_tables(table)?, applied(table)?)));
+            last_applied.is_ok_and(|(group, last_applied)| {
+                [parent, child].contains(&group)
+                    && last_applied.is_some_and(|last_applied| last_applied.index <= divided)
             })
         };
         // Either the copy that followed the old group, or that group's own tables, where the disk has them as they were before.
@@ -165,8 +166,8 @@ impl Survivor {
         for from in followed.iter().chain(self.tables(parent.0)).filter(is_before) {
             copy_tables(from, tables).map_err(failed)?;
             self.replay(parent.0, tables, divided)?;
-            let held = tables.read(|table| applied(table)).map_err(failed)?;
-            if held.is_some_and(|held| held.index == divided) {
+            let last_applied = tables.read(|table| applied(table)).map_err(failed)?;
+            if last_applied.is_some_and(|last_applied| last_applied.index == divided) {
                 let changes = tables.read(|table| {
                     let mut overlay = Overlay::new(table);
                     split_off(&mut overlay, child)?;
@@ -192,8 +193,8 @@ impl Survivor {
     /// Applies the rest of a group's log, up to this entry.
     fn replay(&self, group: u16, tables: &Tables, upto: u64) -> Result<(), RestoreError> {
         let failed = |error| RestoreError::Survivor { group, error };
-        let held = tables.read(|table| applied(table)).map_err(failed)?;
-        self.for_each_unapplied_batch(group, held, upto, &mut |entries| {
+        let last_applied = tables.read(|table| applied(table)).map_err(failed)?;
+        self.for_each_unapplied_batch(group, last_applied, upto, &mut |entries| {
             tables.apply(entries).map(drop).map_err(failed)
         })
     }

@@ -85,10 +85,10 @@ async fn check(metadata: &Metadata, bucket: &Bucket) {
         let key = key(number);
         let (group, bucket) = (metadata.group_of(bucket.id, &key), bucket.id);
         let response = metadata.query(group, IndexQuery::Object { bucket, key, range: None }).await.unwrap();
-        let IndexResponse::Object(Some(restore_from_survivor)) = response.response else {
+        let IndexResponse::Object(Some(object)) = response.response else {
             panic!("key {number} of {group}")
         };
-        assert_eq!(restore_from_survivor.manifest.etag.md5, [number; 16]);
+        assert_eq!(object.manifest.etag.md5, [number; 16]);
     }
 }
 
@@ -247,8 +247,8 @@ async fn survivor_reports_backups_recorded_only_in_its_log() {
 
 #[test]
 fn publish_fails_if_staging_directory_is_missing() {
-    let above = tempfile::tempdir().unwrap();
-    let (dir, hidden) = (above.path().join("meta"), above.path().join("hidden"));
+    let parent = tempfile::tempdir().unwrap();
+    let (dir, hidden) = (parent.path().join("meta"), parent.path().join("hidden"));
     let place = ReplicaLocation { address: free_address().into(), dir: dir.clone() };
     let restored =
         || Restored { locations: BTreeMap::from([(1, place.clone())]), marker: "all are whole".to_owned() };

@@ -205,15 +205,14 @@ impl ClusterGroup {
 
     /// One look of the failure detector, so long after the leader began to lead: what it decides, and how long that took.
     pub fn detect(&self, after: Duration) -> io::Result<(Vec<ClusterCommand>, Duration)> {
-        let timeout = SilenceLimits {
+        let limits = SilenceLimits {
             down: Duration::from_millis(NODE_DOWN_AFTER_MS),
             out: Some(Duration::from_millis(NODE_OUT_AFTER_MS)),
             gateway_out: None,
         };
         let view = self.cluster.local_view().map_err(io::Error::other)?;
-        let (started, last_heartbeat) = (Instant::now(), self.cluster.heartbeats.lock());
-        let decided =
-            detect(&view.map, &last_heartbeat, (self.leader_since, self.leader_since + after), timeout);
+        let (started, heartbeats) = (Instant::now(), self.cluster.heartbeats.lock());
+        let decided = detect(&view.map, &heartbeats, (self.leader_since, self.leader_since + after), limits);
         Ok((decided, started.elapsed()))
     }
 }

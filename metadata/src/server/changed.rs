@@ -29,7 +29,7 @@ impl Changed {
     ) -> Result<Self, TableError> {
         let (first, last) = (known.last_fence, now.last_fence);
         // One that was restored is another state, whatever its numbers are.
-        if known.bootstrap != now.bootstrap || first > last {
+        if known.state_mark != now.state_mark || first > last {
             return Ok(Self::ALL);
         }
         if first == last {

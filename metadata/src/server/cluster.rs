@@ -10,8 +10,8 @@ use crate::server::levels::Levels;
 use crate::server::repair_rate::RepairRate;
 use crate::state::{
     ClusterOverview, backup_series, backups, cluster_config, cluster_config_after, cluster_map, config_page,
-    config_slots, config_updates, last_backup_before_restore, locations, pace, query_cluster, removed_ids,
-    splits, was_removed,
+    config_slots, config_updates, last_backup_before_restore, locations, query_cluster, rebalance_rate,
+    removed_ids, splits, was_removed,
 };
 use crate::table::{Table, TableError};
 use parking_lot::Mutex;
@@ -138,7 +138,7 @@ impl Cluster {
             ClusterQuery::Config | ClusterQuery::ConfigSince { .. } => {
                 ClusterResponse::Config(Arc::clone(&view.config))
             }
-            ClusterQuery::StateMark => ClusterResponse::StateMark(view.overview.bootstrap),
+            ClusterQuery::StateMark => ClusterResponse::StateMark(view.overview.state_mark),
             ClusterQuery::Map { known } => {
                 ClusterResponse::Map((view.map.epoch > known).then(|| Arc::clone(&view.map)))
             }
@@ -178,11 +178,11 @@ impl Cluster {
                 ClusterResponse::Rebalancing(Rebalancing { pace: view.pace, bytes_per_second })
             }
             ClusterQuery::LeaseAlive { lease } => {
-                let lives = view.overview.leases.iter().any(|(known, _)| *known == lease);
-                if lives {
+                let is_alive = view.overview.leases.iter().any(|(known, _)| *known == lease);
+                if is_alive {
                     self.lease_heartbeats.lock().insert(lease, Instant::now());
                 }
-                ClusterResponse::LeaseAlive(lives)
+                ClusterResponse::LeaseAlive(is_alive)
             }
             ClusterQuery::Status => {
                 let Some(cluster) = view.overview.cluster else {
@@ -254,7 +254,7 @@ impl Cluster {
             Some(known) => cluster_config_after(table, &known.config)?,
             None => cluster_config(table)?,
         };
-        let (pace, splits, locations) = (pace(table)?, splits(table)?, locations(table)?);
+        let (pace, splits, locations) = (rebalance_rate(table)?, splits(table)?, locations(table)?);
         let view = Arc::new(ClusterView { applied, map, config, overview, pace, splits, locations });
         // Before anybody hears of it: all who do ask at once what has changed.
         let mut history = self.history.lock();

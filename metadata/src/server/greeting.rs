@@ -44,12 +44,13 @@ pub(super) async fn greet(identity: &Introduction, address: &HostPort) -> Result
 }
 
 async fn greet_over(link: &Link) -> Result<GreetedPeer, LinkError> {
-    let pipe = link.connection().await?;
-    let response = pipe.request_with_timeout(GREET_TIMEOUT.scaled(), Kind::Greet, 0, |_| Ok(())).await?;
+    let connection = link.connection().await?;
+    let response =
+        connection.request_with_timeout(GREET_TIMEOUT.scaled(), Kind::Greet, 0, |_| Ok(())).await?;
     let unreadable =
         || LinkError::WrongPeer(link.address().clone(), "failed to decode the peer's greeting".to_owned());
     let greeting = response.decode().ok_or_else(unreadable)?;
-    Ok(GreetedPeer { id: pipe.replica, incarnation: pipe.incarnation, greeting })
+    Ok(GreetedPeer { id: connection.replica, incarnation: connection.incarnation, greeting })
 }
 
 /// Asks until there is an answer, and until whoever belongs to a cluster knows its members.

@@ -182,10 +182,10 @@ mod tests {
         let (old, new) = (Level::FIRST, Level::NEWEST);
         let replicas = BTreeMap::from([(1, Some(new)), (2, Some(old)), (4, None)]);
         let reported = BTreeMap::from([(NodeId(1), old)]);
-        let describe = upgrade_blockers(&map, &reported, &replicas, 2);
-        assert_eq!(describe.len(), 5, "{describe:?}");
-        assert_eq!(describe[0], "metadata replica 2 supports only level 1");
-        assert_eq!(describe[3], "node 2 has not reported its level");
+        let blockers = upgrade_blockers(&map, &reported, &replicas, 2);
+        assert_eq!(blockers.len(), 5, "{blockers:?}");
+        assert_eq!(blockers[0], "metadata replica 2 supports only level 1");
+        assert_eq!(blockers[3], "node 2 has not reported its level");
         let reported = BTreeMap::from([(NodeId(1), new), (NodeId(2), new)]);
         assert!(upgrade_blockers(&map, &reported, &BTreeMap::from([(1, Some(new))]), 0).is_empty());
     }

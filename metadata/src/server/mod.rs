@@ -55,7 +55,7 @@ use tokio::task::JoinSet;
 /// Of the log archive; it takes no more than a sixteenth of what its disk has free.
 pub const LOG_ARCHIVE_BYTES_DEFAULT: u64 = 4 << 30;
 /// How often the server looks whether a group died or its log wants a checkpoint.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+const MONITOR_INTERVAL: Duration = Duration::from_millis(500);
 /// A server that stops waits so long for its store to be released.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(30);
 const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -239,7 +239,7 @@ impl Core {
 
     /// A task that panics ends the process: what it did would not be done any more, and nobody would notice.
     async fn supervise(self: Arc<Self>, name: &'static str, task: impl Future<Output = ()>) {
-        let _alarm = PanicGuard { core: self, name };
+        let _guard = PanicGuard { core: self, name };
         task.await;
     }
 
@@ -303,8 +303,9 @@ impl MetadataServer {
     /// Where the replicas are, once there are some and they are not where `known` says.
     pub async fn wait_for_replica_change(&self, known: &[HostPort]) -> Vec<HostPort> {
         let mut metrics = self.core.cluster_group().raft.metrics();
-        let is_news = |found: &Vec<HostPort>| !found.is_empty() && found != known;
-        let changed = metrics.wait_for(|now| is_news(&addresses_of(now))).await.map(|now| addresses_of(&now));
+        let has_changed = |found: &Vec<HostPort>| !found.is_empty() && found != known;
+        let changed =
+            metrics.wait_for(|now| has_changed(&addresses_of(now))).await.map(|now| addresses_of(&now));
         match changed {
             Ok(replicas) => replicas,
             // The replica has stopped.

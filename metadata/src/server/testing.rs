@@ -30,8 +30,8 @@ pub(crate) fn free_address() -> SocketAddr {
 /// The first one begins a cluster of all its peers.
 pub(crate) async fn start(id: u64, peers: &BTreeMap<u64, SocketAddr>, dir: &Path) -> MetadataServer {
     let (cluster, key) = (ClusterId([1; 16]), ClusterKey::from_bytes([7; 32]));
-    let place = dir.join(format!("{id}"));
-    let config = MetadataServerConfig::new(id, cluster, key, peers.clone(), peers[&id], place);
+    let replica_dir = dir.join(format!("{id}"));
+    let config = MetadataServerConfig::new(id, cluster, key, peers.clone(), peers[&id], replica_dir);
     let root = User {
         access_key: "root".to_owned(),
         display_name: "root".to_owned(),

@@ -38,8 +38,8 @@ pub fn index_commands(mut bytes: &[u8]) -> bool {
     for (number, lease) in [(1, LeaseId(1)), (2, LeaseId(2))] {
         replica.fence(number, Fence::LeaseGranted(lease));
     }
-    let mut understood = 0;
-    while let Some((kind, rest)) = bytes.split_first().filter(|_| understood < STEPS_MAX) {
+    let mut decoded_steps = 0;
+    while let Some((kind, rest)) = bytes.split_first().filter(|_| decoded_steps < STEPS_MAX) {
         let left = match *kind {
             QUERY => next::<IndexQuery>(rest).map(|(query, rest)| {
                 let response = query_index(&replica.table, replica.index, &query);
@@ -53,19 +53,21 @@ pub fn index_commands(mut bytes: &[u8]) -> bool {
             _ => None,
         };
         let Some(rest) = left else { break };
-        (bytes, understood) = (rest, understood + 1);
+        (bytes, decoded_steps) = (rest, decoded_steps + 1);
     }
-    assert!(is_stripe_index_consistent(&replica.table).is_ok_and(|are_true| are_true));
+    assert!(is_stripe_index_consistent(&replica.table).is_ok_and(|consistent| consistent));
     assert!(is_usage_consistent(&replica.table).is_ok_and(|is_true| is_true));
-    understood > 0
+    decoded_steps > 0
 }
 
 /// Commands of the cluster group, one after the other; an index group takes every fence that they make.
 pub fn cluster_commands(mut bytes: &[u8]) -> bool {
     let (mut group_0, mut replica) = (MemoryTable::default(), Replica::new());
-    let mut understood = 0;
-    while let Some((ClusterEnvelope { id, command }, rest)) = next(bytes).filter(|_| understood < STEPS_MAX) {
-        (bytes, understood) = (rest, understood + 1);
+    let mut decoded_steps = 0;
+    while let Some((ClusterEnvelope { id, command }, rest)) =
+        next(bytes).filter(|_| decoded_steps < STEPS_MAX)
+    {
+        (bytes, decoded_steps) = (rest, decoded_steps + 1);
         if takes_too_long(&command, &group_0) {
             continue;
         }
@@ -81,7 +83,7 @@ pub fn cluster_commands(mut bytes: &[u8]) -> bool {
         apply_fences(&mut group_0, &mut replica);
     }
     assert!(query_cluster(&group_0).is_ok() && cluster_config(&group_0).is_ok());
-    understood > 0
+    decoded_steps > 0
 }
 
 fn next<T: DeserializeOwned>(bytes: &[u8]) -> Option<(T, &[u8])> {
@@ -135,7 +137,7 @@ impl Replica {
     /// What succeeded once has the same reply again, and changes nothing.
     fn send_twice(&mut self, envelope: &Envelope<IndexCommand>) {
         let (first, _) = self.send(envelope);
-        let is_clients = !matches!(
+        let is_client_command = !matches!(
             envelope.command,
             IndexCommand::Fence { .. }
                 | IndexCommand::Watermark { .. }
@@ -144,7 +146,7 @@ impl Replica {
                 | IndexCommand::CountLeaving { .. }
                 | IndexCommand::Trim { .. }
         );
-        if is_clients && first.is_ok() {
+        if is_client_command && first.is_ok() {
             assert_eq!(self.send(envelope), (first, 0), "{envelope:?} sent twice");
         }
     }
@@ -490,7 +492,7 @@ mod tests {
             put(10, "k", 7),
             fence(9, Fence::BucketRemoved(BucketId(3))),
         ]);
-        let away = DisplacedShard {
+        let displaced = DisplacedShard {
             stripe: StripeId { meta_group: GROUP, lease: LeaseId(1), counter: 1000 },
             index: moved.index,
             target: moved.from,
@@ -500,14 +502,14 @@ mod tests {
             fence(4, Fence::Epoch(Epoch(2))),
             put(1, "k", 5),
             query(&IndexQuery::StripesWithOverrides { after: None, limit: 9 }),
-            command(0, IndexCommand::BringHome { epoch: Epoch(2), shards: vec![away] }),
+            command(0, IndexCommand::BringHome { epoch: Epoch(2), shards: vec![displaced] }),
             query(&IndexQuery::StripesWithOverrides { after: None, limit: 9 }),
         ]);
         let spread = sequence_of(&[
             fence(3, Fence::Moves { epoch: Epoch(2), moves: vec![moved] }),
             fence(4, Fence::Epoch(Epoch(2))),
             put(1, "k", 5),
-            command(0, IndexCommand::SpreadShards { shards: vec![(away, TargetId(9))] }),
+            command(0, IndexCommand::SpreadShards { shards: vec![(displaced, TargetId(9))] }),
             query(&IndexQuery::StripesWithOverrides { after: None, limit: 9 }),
         ]);
         let selectors =
@@ -526,7 +528,7 @@ mod tests {
         let outcomes = sequence_of(&[
             put(1, "k", 5),
             query(&IndexQuery::StripeStates {
-                stripes: vec![away.stripe, StripeId { lease: LeaseId(9), ..away.stripe }],
+                stripes: vec![displaced.stripe, StripeId { lease: LeaseId(9), ..displaced.stripe }],
             }),
         ]);
         let share = QuotaShare { objects: Some(2), bytes: Some(20) };
@@ -590,7 +592,7 @@ mod tests {
     #[test]
     fn cluster_group_handles_any_input_and_its_fences_apply() {
         let mut sequence = 0;
-        let mut encode_with_kind = |command: ClusterCommand| {
+        let mut encode = |command: ClusterCommand| {
             sequence += 1;
             postcard::to_stdvec(&ClusterEnvelope { id: Some(id(1 << 40, sequence)), command }).unwrap()
         };
@@ -614,31 +616,27 @@ mod tests {
         };
         let name = BucketName::new("photos").unwrap();
         let buckets = sequence_of(&[
-            encode_with_kind(bootstrap.clone()),
-            encode_with_kind(ClusterCommand::CreateBucket { name, owner: "root".into(), created_ms: 5 }),
-            encode_with_kind(ClusterCommand::CloseBucket { bucket: BucketId(1) }),
-            encode_with_kind(ClusterCommand::FinishCloseBucket {
-                bucket: BucketId(1),
-                round: 1,
-                empty: true,
-            }),
-            encode_with_kind(ClusterCommand::PutUser { user: user("eve") }),
-            encode_with_kind(ClusterCommand::RemoveUser { access_key: "eve".into() }),
-            encode_with_kind(ClusterCommand::GrantLease { holder: "gateway".into() }),
-            encode_with_kind(ClusterCommand::GrantLease { holder: "gateway".into() }),
-            encode_with_kind(ClusterCommand::EndLease { lease: LeaseId(2) }),
-            encode_with_kind(ClusterCommand::FenceDone { group: MetaGroupId(2), number: 3 }),
+            encode(bootstrap.clone()),
+            encode(ClusterCommand::CreateBucket { name, owner: "root".into(), created_ms: 5 }),
+            encode(ClusterCommand::CloseBucket { bucket: BucketId(1) }),
+            encode(ClusterCommand::FinishCloseBucket { bucket: BucketId(1), round: 1, empty: true }),
+            encode(ClusterCommand::PutUser { user: user("eve") }),
+            encode(ClusterCommand::RemoveUser { access_key: "eve".into() }),
+            encode(ClusterCommand::GrantLease { holder: "gateway".into() }),
+            encode(ClusterCommand::GrantLease { holder: "gateway".into() }),
+            encode(ClusterCommand::EndLease { lease: LeaseId(2) }),
+            encode(ClusterCommand::FenceDone { group: MetaGroupId(2), number: 3 }),
         ]);
         let nodes = sequence_of(&[
-            encode_with_kind(bootstrap.clone()),
-            encode_with_kind(register(1)),
-            encode_with_kind(register(2)),
-            encode_with_kind(ClusterCommand::BuildGroups { count: Some(2) }),
-            encode_with_kind(register(3)),
-            encode_with_kind(ClusterCommand::PoisonTarget { target: TargetId(1) }),
-            encode_with_kind(ClusterCommand::SetNodeState { node: NodeId(2), state: NodeState::Out }),
-            encode_with_kind(ClusterCommand::SetNodeState { node: NodeId(3), state: NodeState::Down }),
-            encode_with_kind(register(3)),
+            encode(bootstrap.clone()),
+            encode(register(1)),
+            encode(register(2)),
+            encode(ClusterCommand::BuildGroups { count: Some(2) }),
+            encode(register(3)),
+            encode(ClusterCommand::PoisonTarget { target: TargetId(1) }),
+            encode(ClusterCommand::SetNodeState { node: NodeId(2), state: NodeState::Out }),
+            encode(ClusterCommand::SetNodeState { node: NodeId(3), state: NodeState::Down }),
+            encode(register(3)),
         ]);
         let successor = TargetId(1_000_000);
         let again = ClusterCommand::RegisterNode {
@@ -654,50 +652,50 @@ mod tests {
         let [bootstrap_again, bootstrap_once_more, bootstrap_for_quotas] =
             [&bootstrap, &bootstrap, &bootstrap].map(Clone::clone);
         let repair = sequence_of(&[
-            encode_with_kind(bootstrap),
-            encode_with_kind(register(1)),
-            encode_with_kind(register(2)),
-            encode_with_kind(ClusterCommand::BuildGroups { count: Some(2) }),
-            encode_with_kind(ClusterCommand::ReplaceTarget { node: NodeId(2), target: TargetId(2) }),
-            encode_with_kind(again),
-            encode_with_kind(ClusterCommand::SlotsRepaired {
+            encode(bootstrap),
+            encode(register(1)),
+            encode(register(2)),
+            encode(ClusterCommand::BuildGroups { count: Some(2) }),
+            encode(ClusterCommand::ReplaceTarget { node: NodeId(2), target: TargetId(2) }),
+            encode(again),
+            encode(ClusterCommand::SlotsRepaired {
                 target: successor,
                 epoch: Epoch(4),
                 slots: slots.collect(),
             }),
         ]);
-        let bootstrapping = StateMark { mark: 1 << 100, adopts_all: false };
-        let found = sequence_of(&[
-            encode_with_kind(ClusterCommand::SetStateMark { replaces: None, state_mark: bootstrapping }),
-            encode_with_kind(ClusterCommand::SetStateMark {
+        let state_mark = StateMark { mark: 1 << 100, adopts_all: false };
+        let set_marks = sequence_of(&[
+            encode(ClusterCommand::SetStateMark { replaces: None, state_mark }),
+            encode(ClusterCommand::SetStateMark {
                 replaces: Some(1 << 100),
-                state_mark: StateMark { adopts_all: true, ..bootstrapping },
+                state_mark: StateMark { adopts_all: true, ..state_mark },
             }),
         ]);
-        let place = |index| SlotMove {
+        let slot_move = |index| SlotMove {
             group: GroupId(0),
             index: ShardIndex::new(index).unwrap(),
             from: TargetId(1),
             to: TargetId(3),
         };
-        let moves = (0..14).map(place).collect();
+        let moves = (0..14).map(slot_move).collect();
         let growth = sequence_of(&[
-            encode_with_kind(bootstrap_again),
-            encode_with_kind(ClusterCommand::RaiseLevel { level: Level(3) }),
-            encode_with_kind(register(1)),
-            encode_with_kind(register(2)),
-            encode_with_kind(ClusterCommand::BuildGroups { count: Some(1) }),
-            encode_with_kind(register(3)),
-            encode_with_kind(register(4)),
-            encode_with_kind(ClusterCommand::AdmitNodes { nodes: vec![NodeId(3)] }),
-            encode_with_kind(ClusterCommand::SetRebalanceRate {
+            encode(bootstrap_again),
+            encode(ClusterCommand::RaiseLevel { level: Level(3) }),
+            encode(register(1)),
+            encode(register(2)),
+            encode(ClusterCommand::BuildGroups { count: Some(1) }),
+            encode(register(3)),
+            encode(register(4)),
+            encode(ClusterCommand::AdmitNodes { nodes: vec![NodeId(3)] }),
+            encode(ClusterCommand::SetRebalanceRate {
                 rate: RebalanceRate { slots: Some(9), bytes_per_second: None },
             }),
-            encode_with_kind(ClusterCommand::MoveSlots { epoch: Epoch(6), moves }),
-            encode_with_kind(ClusterCommand::ReplaceNode { from: NodeId(2), to: NodeId(4) }),
-            encode_with_kind(ClusterCommand::DrainNode { node: NodeId(1) }),
-            encode_with_kind(ClusterCommand::CloseNode { node: NodeId(2) }),
-            encode_with_kind(ClusterCommand::RemoveNode { node: NodeId(2) }),
+            encode(ClusterCommand::MoveSlots { epoch: Epoch(6), moves }),
+            encode(ClusterCommand::ReplaceNode { from: NodeId(2), to: NodeId(4) }),
+            encode(ClusterCommand::DrainNode { node: NodeId(1) }),
+            encode(ClusterCommand::CloseNode { node: NodeId(2) }),
+            encode(ClusterCommand::RemoveNode { node: NodeId(2) }),
         ]);
         let name = BucketName::new("vault").unwrap();
         let lock = ObjectLock::default();
@@ -705,24 +703,20 @@ mod tests {
         let change = |change| ClusterCommand::ChangeBucket { bucket: BucketId(1), change };
         let (rules, text) = ("lifecycle".to_owned(), Some("<rules/>".to_owned()));
         let settings = sequence_of(&[
-            encode_with_kind(bootstrap_once_more),
-            encode_with_kind(ClusterCommand::CreateBucketWithSettings {
+            encode(bootstrap_once_more),
+            encode(ClusterCommand::CreateBucketWithSettings {
                 name,
                 owner: "root".into(),
                 created_ms: 5,
                 settings,
             }),
-            encode_with_kind(change(BucketChange::ObjectLock(lock))),
-            encode_with_kind(change(BucketChange::Versioning(Versioning::Suspended))),
-            encode_with_kind(change(BucketChange::Document { name: rules.clone(), text })),
-            encode_with_kind(ClusterCommand::SetTime { now_ms: 1 << 40 }),
-            encode_with_kind(change(BucketChange::Document { name: rules, text: None })),
-            encode_with_kind(ClusterCommand::CloseBucket { bucket: BucketId(1) }),
-            encode_with_kind(ClusterCommand::FinishCloseBucket {
-                bucket: BucketId(1),
-                round: 1,
-                empty: true,
-            }),
+            encode(change(BucketChange::ObjectLock(lock))),
+            encode(change(BucketChange::Versioning(Versioning::Suspended))),
+            encode(change(BucketChange::Document { name: rules.clone(), text })),
+            encode(ClusterCommand::SetTime { now_ms: 1 << 40 }),
+            encode(change(BucketChange::Document { name: rules, text: None })),
+            encode(ClusterCommand::CloseBucket { bucket: BucketId(1) }),
+            encode(ClusterCommand::FinishCloseBucket { bucket: BucketId(1), round: 1, empty: true }),
         ]);
         let quota = Some(Quota { buckets: Some(1), ..Quota::default() }.to_string());
         let documents = vec![(Quota::user_document("root"), quota)];
@@ -736,15 +730,15 @@ mod tests {
             ClusterCommand::DistributeQuota { bucket, quota, revision, shares: vec![(MetaGroupId(1), share)] }
         };
         let quotas = sequence_of(&[
-            encode_with_kind(bootstrap_for_quotas),
-            encode_with_kind(ClusterCommand::ChangeIdentities {
+            encode(bootstrap_for_quotas),
+            encode(ClusterCommand::ChangeIdentities {
                 change: IdentityChange { documents, ..IdentityChange::default() },
             }),
-            encode_with_kind(create("one")),
-            encode_with_kind(create("two")),
-            encode_with_kind(allocate(0)),
-            encode_with_kind(allocate(0)),
-            encode_with_kind(allocate(1)),
+            encode(create("one")),
+            encode(create("two")),
+            encode(allocate(0)),
+            encode(allocate(0)),
+            encode(allocate(1)),
         ]);
         let seeds = [
             ("quotas", quotas),
@@ -752,7 +746,7 @@ mod tests {
             ("buckets", buckets),
             ("nodes", nodes),
             ("repair", repair),
-            ("found", found),
+            ("found", set_marks),
             ("growth", growth),
         ];
         replay("metadata_cluster_commands", cluster_commands, &seeds);
@@ -770,7 +764,7 @@ mod tests {
         else {
             unreachable!()
         };
-        let past =
+        let replaced =
             ReplacedRow { replaced_at: 5, bucket: BUCKET, key: "k".into(), manifest: manifest.clone() };
         let released = rows::Released::Parts { upload: UploadId(version), numbers: vec![1, 300] };
         let lease = LeaseRow { ended: Some(3), watermark: Watermark::default(), pruned_below: 4 };
@@ -793,14 +787,14 @@ mod tests {
             etag: Some(etag(7)),
             notification: new_version(Attributes::default(), EventKind::Put).notification.unwrap(),
         };
-        let kept = VersionRow { attributes, manifest: manifest.clone() };
+        let version_row = VersionRow { attributes, manifest: manifest.clone() };
         let seeds = [
             ("head", encode_with_kind(0, &GroupHead { group: GROUP, floor: 300, ..GroupHead::default() })),
             ("lease", encode_with_kind(1, &lease)),
             ("bucket-fence", encode_with_kind(2, &BucketFence::Removed)),
             ("upload", encode_with_kind(3, &upload)),
             ("completed", encode_with_kind(4, &completed)),
-            ("past", encode_with_kind(5, &past)),
+            ("past", encode_with_kind(5, &replaced)),
             ("released", encode_with_kind(6, &ReleasedRow { what: released, done: 1 })),
             ("manifest", encode_with_kind(7, &manifest)),
             ("part", encode_with_kind(8, &part)),
@@ -808,14 +802,14 @@ mod tests {
             ("move-key", with(11, keys::moves(Epoch(4), Some(GroupId(5)), ShardIndex::new(13)))),
             ("upload-key", with(12, keys::upload(upload_tag::OPEN, BUCKET, "a\0b", UploadId(version)))),
             ("command-key", with(13, keys::command(version))),
-            ("version", [vec![14], kept.encode().unwrap()].concat()),
-            ("plain-version", encode_with_kind(14, &kept.manifest)),
+            ("version", [vec![14], version_row.encode().unwrap()].concat()),
+            ("plain-version", encode_with_kind(14, &version_row.manifest)),
             (
                 "completed-version",
-                encode_with_kind(15, &CompletedVersionRow { completed, id: kept.attributes.id }),
+                encode_with_kind(15, &CompletedVersionRow { completed, id: version_row.attributes.id }),
             ),
             ("event", encode_with_kind(16, &event)),
-            ("kept-key", with(17, keys::noncurrent(BUCKET, "a\0b", kept.attributes.id))),
+            ("kept-key", with(17, keys::noncurrent(BUCKET, "a\0b", version_row.attributes.id))),
         ];
         replay("metadata_rows", rows, &seeds);
     }

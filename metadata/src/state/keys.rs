@@ -92,7 +92,7 @@ pub(super) mod tag {
     /// Cluster group: a target that was removed with its node.
     pub(in crate::state) const REMOVED_TARGET: u8 = 45;
     /// Cluster group: the `Pace`.
-    pub(in crate::state) const PACE: u8 = 46;
+    pub(in crate::state) const REBALANCE_RATE: u8 = 46;
     /// Cluster group: the number of the last wish for a scrub.
     pub(in crate::state) const SCRUB: u8 = 49;
     /// Cluster group: bucket → its `BucketSettings`.

@@ -16,8 +16,8 @@ mod tests;
 pub use cluster::{
     ClusterOverview, apply_cluster, backup_series, backups, cluster_config, cluster_config_after,
     cluster_level, cluster_map, config_page, config_slots, config_updates, last_backup_before_restore,
-    locations, pace, pending_fences, prepare_restored_state, query_cluster, removed_ids, restore_series,
-    resume_fences, splits, was_removed,
+    locations, pending_fences, prepare_restored_state, query_cluster, rebalance_rate, removed_ids,
+    restore_series, resume_fences, splits, was_removed,
 };
 pub use index::{
     apply_index, group_of_tables, init_index, is_leaving_counted, is_stripe_index_complete, is_trimmed,

@@ -284,7 +284,7 @@ pub(super) fn leases(table: &dyn Table) -> Result<BTreeMap<LeaseId, LeaseRow>, T
             LeaseId(number.ok_or_else(|| TableError::Corrupt("invalid lease key".into()))?),
             decode(value)?,
         );
-        Ok(Scan::On)
+        Ok(Scan::Continue)
     })?;
     Ok(found)
 }
@@ -306,7 +306,7 @@ pub(super) fn stripes(
             return Ok(Scan::Stop);
         }
         found.push(decode(value)?);
-        Ok(Scan::On)
+        Ok(Scan::Continue)
     })?;
     Ok(found)
 }

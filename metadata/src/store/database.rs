@@ -64,7 +64,7 @@ impl Database {
             let trees = (db.open_tree("log")?, db.open_tree("notes")?);
             sled::Result::Ok((db, trees))
         }));
-        let (db, (log, notes)) = match opened {
+        let (db, (log, records)) = match opened {
             Ok(Ok(opened)) => opened,
             Ok(Err(sled::Error::Io(error))) => return Err(failed(error.to_string())),
             Ok(Err(error)) => return Err(damaged(error.to_string())),
@@ -72,7 +72,7 @@ impl Database {
         };
         let file = File::open(dir.join("db")).map_err(|error| failed(error.to_string()))?;
         let archive = Arc::new(Segments::open(dir));
-        let this = Self { db, log, records: notes, file, dir: dir.to_owned(), archive };
+        let this = Self { db, log, records, file, dir: dir.to_owned(), archive };
         this.persist()?;
         this.check_blobs()?;
         // sled does not flush its settings, and without them nothing can be read after a power cut.
@@ -268,16 +268,16 @@ impl Database {
         for (&group, loaded) in &mut groups {
             let first = loaded.purged.map_or(0, |purged| purged.index + 1);
             self.remove_entries(group, 0, first)?;
-            let (mut found, mut last) = (None, None);
+            let (mut first_found, mut last) = (None, None);
             self.for_each_entry(group, first, u64::MAX, |entry, bytes| {
-                found.get_or_insert(entry.log_id.index);
+                first_found.get_or_insert(entry.log_id.index);
                 last = Some(entry.log_id);
                 loaded.recent.push(entry, bytes);
                 loaded.recent.shrink();
             })?;
             loaded.last = last;
-            if let (Some(purged), Some(found)) = (loaded.purged, found)
-                && found != purged.index + 1
+            if let (Some(purged), Some(first_found)) = (loaded.purged, first_found)
+                && first_found != purged.index + 1
             {
                 return Err(self.damaged(format!("group {group}: the entries after {purged} are missing")));
             }
@@ -308,7 +308,7 @@ impl Database {
         self.put_record(group, PURGED, purged)
     }
 
-    pub(crate) fn put_left(&self, group: u16, left: &Departure) -> Result<(), StoreError> {
+    pub(crate) fn put_departure(&self, group: u16, left: &Departure) -> Result<(), StoreError> {
         self.put_record(group, LEFT, left)
     }
 
@@ -350,12 +350,12 @@ impl Database {
 
     /// Whether no group has a vote or an entry.
     pub(crate) fn is_unused(&self) -> Result<bool, StoreError> {
-        let group = self
+        let group_keys = self
             .records
             .iter()
             .keys()
             .filter(|key| !matches!(key, Ok(key) if key.starts_with(&PROCESS.to_be_bytes())));
-        let found = group
+        let found = group_keys
             .chain(self.log.iter().keys())
             .next()
             .transpose()

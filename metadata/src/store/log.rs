@@ -41,7 +41,7 @@ pub(crate) struct LogStore {
     vote: Arc<Mutex<Option<Vote>>>,
     /// The last entry that is known to be committed. Not on the disk: openraft finds out after a start.
     committed: Arc<Mutex<Option<LogId>>>,
-    waits: StallTracker,
+    stalls: StallTracker,
     departure: Option<Departure>,
 }
 
@@ -98,7 +98,7 @@ impl LogStore {
             truncations: 0,
             vote: Arc::new(Mutex::new(vote)),
             committed: Arc::default(),
-            waits: StallTracker::default(),
+            stalls: StallTracker::default(),
             departure,
         }
     }
@@ -144,7 +144,7 @@ impl LogStore {
 
     /// For how long openraft has waited for something of this log: it does nothing else for the group meanwhile.
     pub(crate) fn stall_duration(&self) -> Duration {
-        self.waits.duration()
+        self.stalls.duration()
     }
 
     /// Bytes appended since the process started.
@@ -176,13 +176,13 @@ impl LogStore {
             // In portions: a long log that is read from its beginning does not have to fit in memory.
             let (start, end) = (missing.start, missing.end.min(missing.start + READ_BATCH_ENTRIES));
             let (database, group) = (Arc::clone(&self.database), self.group);
-            let portion = tokio::task::spawn_blocking(move || database.read_entries(group, start, end)).await;
+            let batch = tokio::task::spawn_blocking(move || database.read_entries(group, start, end)).await;
             // What was purged or cut off meanwhile may have been half there.
             if !self.log.lock().has(start, self.truncations) {
                 break;
             }
-            let portion = portion.map_err(|error| self.failed(ErrorVerb::Read, error.to_string()))?;
-            run.extend(portion.map_err(|error| self.failed(ErrorVerb::Read, error.to_string()))?);
+            let batch = batch.map_err(|error| self.failed(ErrorVerb::Read, error.to_string()))?;
+            run.extend(batch.map_err(|error| self.failed(ErrorVerb::Read, error.to_string()))?);
             if run.next == start {
                 break;
             }
@@ -206,7 +206,7 @@ impl LogStore {
     }
 
     async fn write(&self, request: impl FnOnce(DoneSender) -> Request) -> Result<(), StorageError> {
-        let _waiting = self.waits.begin();
+        let _stall_guard = self.stalls.begin();
         self.writer.write(request).await.map_err(|error| self.write_error(&error))
     }
 
@@ -235,7 +235,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
             Bound::Excluded(&index) => index,
             Bound::Unbounded => u64::MAX,
         };
-        let (first, _waiting) = (self.log.lock().first, self.waits.begin());
+        let (first, _stall_guard) = (self.log.lock().first, self.stalls.begin());
         self.read(from.max(first), to, usize::MAX).await
     }
 
@@ -280,20 +280,20 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     {
         let entries: Vec<Entry> = entries.into_iter().collect();
         self.write_purge().await?;
-        let mut sum = 0;
+        let mut total_bytes = 0;
         {
             let mut log = self.log.lock();
             // What is dropped here was acknowledged before: openraft waits for one append before it sends the next.
             log.cached.shrink();
             for entry in &entries {
                 let bytes = entry_bytes(entry);
-                sum += bytes as u64;
+                total_bytes += bytes as u64;
                 log.push(entry.clone(), bytes);
             }
         }
-        self.appended_bytes.fetch_add(sum, Ordering::Relaxed);
-        let (group, waiting) = (self.group, self.waits.begin());
-        if self.writer.queue(Request::Append { group, entries, done: callback, stall_guard: waiting }) {
+        self.appended_bytes.fetch_add(total_bytes, Ordering::Relaxed);
+        let (group, stall_guard) = (self.group, self.stalls.begin());
+        if self.writer.queue(Request::Append { group, entries, done: callback, stall_guard }) {
             Ok(())
         } else {
             Err(self.write_error(&self.writer.error()))

@@ -228,7 +228,7 @@ impl State {
                         self.purging.retain(|(purged, _)| purged != group);
                         self.database.remove_log(*group)?;
                     }
-                    self.database.put_left(*group, departure)?;
+                    self.database.put_departure(*group, departure)?;
                 }
             }
         }
@@ -257,19 +257,19 @@ impl State {
             match request {
                 Request::Append { group, entries, .. } => {
                     let last = entries.last().map(|entry| entry.log_id.index);
-                    let update_marks = self.marks.groups.entry(*group).or_default();
-                    update_marks.last = last.or(update_marks.last);
+                    let mark = self.marks.groups.entry(*group).or_default();
+                    mark.last = last.or(mark.last);
                 }
                 Request::Vote { group, vote, .. } => {
                     self.marks.groups.entry(*group).or_default().vote = Some(*vote);
                 }
                 Request::Truncate { group, from, .. } => {
-                    let update_marks = self.marks.groups.entry(*group).or_default();
-                    update_marks.last = update_marks.last.min(from.checked_sub(1));
+                    let mark = self.marks.groups.entry(*group).or_default();
+                    mark.last = mark.last.min(from.checked_sub(1));
                 }
                 Request::Purge { group, upto, .. } => {
-                    let update_marks = self.marks.groups.entry(*group).or_default();
-                    update_marks.last = update_marks.last.max(Some(upto.index));
+                    let mark = self.marks.groups.entry(*group).or_default();
+                    mark.last = mark.last.max(Some(upto.index));
                 }
                 Request::Leave { .. } => {}
             }

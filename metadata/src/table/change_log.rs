@@ -250,8 +250,8 @@ impl<R: Read> RecordReader<R> {
         // Memory grows with what comes, whatever was announced.
         let mut keys = Vec::new();
         input.take(length).read_to_end(&mut keys)?;
-        let is_whole = keys.len() as u64 == length && hash_of(&header[..20], &keys)[..] == header[20..];
-        Ok(is_whole.then_some(Record { entries: number(4)..=number(12), keys }))
+        let is_intact = keys.len() as u64 == length && hash_of(&header[..20], &keys)[..] == header[20..];
+        Ok(is_intact.then_some(Record { entries: number(4)..=number(12), keys }))
     }
 }
 

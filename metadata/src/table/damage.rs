@@ -100,12 +100,12 @@ pub(super) fn failed(error: fjall::Error) -> TableError {
 /// Whether an error says that the disk does not give back what was written to it: another copy helps, and trying again does not.
 pub(super) fn is_damage(error: &fjall::Error) -> bool {
     use fjall::Error;
-    let of_file = |error: &io::Error| {
+    let is_io_damage = |error: &io::Error| {
         matches!(error.kind(), ErrorKind::NotFound | ErrorKind::UnexpectedEof | ErrorKind::InvalidData)
             || error.raw_os_error() == Some(rustix::io::Errno::IO.raw_os_error())
     };
     match error {
-        Error::Io(error) | Error::Storage(LsmError::Io(error)) => of_file(error),
+        Error::Io(error) | Error::Storage(LsmError::Io(error)) => is_io_damage(error),
         Error::Poisoned | Error::Locked | Error::KeyspaceDeleted | Error::InvalidVersion(Some(_)) => false,
         _ => true,
     }

@@ -150,7 +150,7 @@ impl FjallStore {
         }
         if !has_merged && removed.take_old_files() {
             // fjall removes them when it begins a memtable. In a group that is idle it would not: see `rotate_full`.
-            let _changing = self.write_lock.lock();
+            let _write_guard = self.write_lock.lock();
             let persisted = generation.database.persist(PersistMode::SyncAll);
             let started = persisted.and_then(|()| generation.keyspace(Space::Raft).rotate_memtable());
             started.map_err(|error| generation.damage.write_failed(error))?;
@@ -185,7 +185,7 @@ impl Store for FjallStore {
     }
 
     fn commit(&self, changes: Changes) -> Result<(), TableError> {
-        let _changing = self.write_lock.lock();
+        let _write_guard = self.write_lock.lock();
         let generation = self.current.load();
         let mut batch = fjall::OwnedWriteBatch::with_capacity(generation.database.clone(), changes.len());
         for (space, key, value) in changes.iter() {
@@ -210,12 +210,12 @@ impl Store for FjallStore {
 
     fn freeze(&self) -> Result<Box<dyn Table + Send>, TableError> {
         // With what is just committed, or installed.
-        let _changing = self.write_lock.lock();
+        let _write_guard = self.write_lock.lock();
         Ok(Box::new(self.view()))
     }
 
     fn install(&self, snapshot: &mut dyn Read) -> Result<SnapshotSummary, TableError> {
-        let _changing = self.write_lock.lock();
+        let _write_guard = self.write_lock.lock();
         let old = self.current.load_full();
         let number = old.number + 1;
         // What an attempt has left that failed. Earlier ones may still be read, and go with their last reader.

@@ -122,7 +122,7 @@ impl TableError {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Scan {
     /// The next row.
-    On,
+    Continue,
     /// No more.
     Stop,
 }

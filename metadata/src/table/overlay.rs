@@ -107,7 +107,7 @@ impl<T: Table + ?Sized> Table for Overlay<'_, T> {
             let step = match changed.next_if(|(ours, _)| ours.as_slice() == key) {
                 None => visit(key, value)?,
                 Some((_, Some(new))) => visit(key, new)?,
-                Some((_, None)) => Scan::On,
+                Some((_, None)) => Scan::Continue,
             };
             stopped = step == Scan::Stop;
             Ok(step)

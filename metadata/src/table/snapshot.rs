@@ -59,7 +59,7 @@ pub fn write_snapshot(
     for space in Space::ALL {
         table.scan(space, &[], &mut |key, value| {
             writer.row(space, key, Some(value))?;
-            Ok(Scan::On)
+            Ok(Scan::Continue)
         })?;
     }
     writer.finish()

@@ -11,7 +11,7 @@ fn rows(table: &dyn Table, space: Space, start: &[u8]) -> Vec<(Vec<u8>, Vec<u8>)
     table
         .scan(space, start, &mut |key, value| {
             found.push((key.to_vec(), value.to_vec()));
-            Ok(Scan::On)
+            Ok(Scan::Continue)
         })
         .unwrap();
     found
@@ -53,7 +53,7 @@ proptest! {
         let mut seen = Vec::new();
         overlay.scan(space, &start, &mut |key, _| {
             seen.push(key.to_vec());
-            Ok(if seen.len() == most { Scan::Stop } else { Scan::On })
+            Ok(if seen.len() == most { Scan::Stop } else { Scan::Continue })
         }).unwrap();
         let expected: Vec<_> = rows(&made, space, &start).into_iter().take(most).map(|(key, _)| key).collect();
         prop_assert_eq!(seen, expected);
@@ -463,21 +463,21 @@ fn tables_are_verified_after_worker_failure() {
     let store = FjallStore::open(dir.path()).unwrap();
     store.install(&mut bytes_of(&sample()).as_slice()).unwrap();
     drop(store);
-    let doubted = dir.path().join("gen-2.doubted");
-    std::fs::write(&doubted, "").unwrap();
+    let suspect_marker = dir.path().join("gen-2.doubted");
+    std::fs::write(&suspect_marker, "").unwrap();
     assert_eq!(FjallStore::open(dir.path()).unwrap().damage(), None);
-    assert!(!doubted.exists());
+    assert!(!suspect_marker.exists());
     damage(dir.path(), Space::Released);
-    std::fs::write(&doubted, "").unwrap();
+    std::fs::write(&suspect_marker, "").unwrap();
     assert!(FjallStore::open(dir.path()).unwrap().damage().is_some());
-    assert!(!doubted.exists());
+    assert!(!suspect_marker.exists());
 }
 
 #[test]
 fn table_shrinks_after_half_is_deleted() {
     let dir = tempfile::tempdir().unwrap();
     let store = FjallStore::open(dir.path()).unwrap();
-    let written_out = || {
+    let wait_for_flush = || {
         let started = Instant::now();
         while store.unwritten_bytes() > 1 << 20 {
             assert!(started.elapsed() < Duration::from_secs(100), "it is not written out");
@@ -503,19 +503,19 @@ fn table_shrinks_after_half_is_deleted() {
             store.commit(overlay.into_changes()).unwrap();
         }
         store.commit(row_in_each(&[Space::Objects], last, 9_000_000)).unwrap();
-        written_out();
+        wait_for_flush();
     }
     let view = store.freeze().unwrap();
     let before = rows(&*view, Space::Objects, &[]);
     assert_eq!(before.len() as u64, 15 * rows_each + 1);
     drop(view);
-    let worth = CompactionThresholds { tombstones: 1000, level_bytes: 1 << 20, free_bytes: 1 << 30 };
-    let full = CompactionThresholds { free_bytes: 1 << 20, ..worth };
+    let thresholds = CompactionThresholds { tombstones: 1000, level_bytes: 1 << 20, free_bytes: 1 << 30 };
+    let full = CompactionThresholds { free_bytes: 1 << 20, ..thresholds };
     assert!(!store.compact_deleted(&full).unwrap(), "the disk has no room for old and new");
     let (started, mut merged, mut idle_rounds) = (Instant::now(), 0, 0);
     // Nothing is merged either while fjall is at it.
     while idle_rounds < 20 {
-        if store.compact_deleted(&worth).unwrap() {
+        if store.compact_deleted(&thresholds).unwrap() {
             (merged, idle_rounds) = (merged + 1, 0);
         } else {
             idle_rounds += 1;

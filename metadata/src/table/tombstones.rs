@@ -74,9 +74,9 @@ impl TombstoneCompactor {
             .with_table_target_size(thresholds.level_bytes)
             .with_level_ratio_policy(vec![LEVEL_RATIO]);
         // Views that are open still see what was removed since.
-        let unseen = database.supervisor.snapshot_tracker.get_seqno_safe_to_gc();
+        let gc_seqno = database.supervisor.snapshot_tracker.get_seqno_safe_to_gc();
         let (before, was_busy) = (tree.current_version().id(), database.active_compactions() > 0);
-        let merged = tree.compact(Arc::new(strategy), unseen);
+        let merged = tree.compact(Arc::new(strategy), gc_seqno);
         let has_merged = merged.is_ok() && tree.current_version().id() != before;
         // What fjall merges itself just now is left alone: that says nothing of later. After an error it would fail again, and what was written until then stays
         // on the disk until the next start.

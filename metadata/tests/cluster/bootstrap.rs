@@ -137,8 +137,8 @@ async fn only_bootstrap_requires_root_user() {
     }
     cluster.stop(1).await;
     // Its store says enough, where no note could be left.
-    let unnoted = MetadataServerConfig { bootstrap_markers: Vec::new(), ..rootless };
-    cluster.servers.insert(1, MetadataServer::start(unnoted).await.unwrap());
+    let without_markers = MetadataServerConfig { bootstrap_markers: Vec::new(), ..rootless };
+    cluster.servers.insert(1, MetadataServer::start(without_markers).await.unwrap());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

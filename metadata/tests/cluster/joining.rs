@@ -13,12 +13,12 @@ async fn valid_token_receives_join_handler_payload() {
     // Some that no socket takes at once.
     let payload = vec![7; 3 << 20];
     let expected = payload.clone();
-    let hand_out: JoinHandler =
+    let handler: JoinHandler =
         Arc::new(move |joiner: &JoinRequest| match (joiner.token, &joiner.request[..]) {
             (7, b"node") if !joiner.config.users.is_empty() => Ok(payload.clone()),
             _ => Err("it was revoked".into()),
         });
-    let config = MetadataServerConfig { bootstrap: true, join_handler: Some(hand_out), ..cluster.config(1) };
+    let config = MetadataServerConfig { bootstrap: true, join_handler: Some(handler), ..cluster.config(1) };
     cluster.servers.insert(1, MetadataServer::start(config).await.unwrap());
     cluster.connect().await;
 

@@ -114,11 +114,11 @@ async fn move_resumes_after_replica_restarts() {
     wait_until_hosted_on(&metadata, child, &[2, 3, 4]).await;
     metadata.cluster(ClusterCommand::SpreadGroups { is_enabled: true }).await.unwrap().unwrap();
     let started = Instant::now();
-    let has = async |replica| {
+    let hosted_count = async |replica| {
         let locations = metadata.locations().await.unwrap().unwrap();
         locations.groups.values().filter(|location| location.replicas.contains(&replica)).count()
     };
-    while has(4).await != 3 {
+    while hosted_count(4).await != 3 {
         assert!(started.elapsed() < TIMEOUT, "{:?}", metadata.locations().await);
         tokio::time::sleep(POLL_INTERVAL).await;
     }

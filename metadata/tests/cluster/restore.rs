@@ -122,14 +122,14 @@ async fn cluster_is_restored_from_backup_after_losing_all_replicas() {
         .collect();
     let in_place = locations.clone();
     let in_use = UsedIds { lease: late_lease, backup: 6, targets: Vec::new() };
-    let found = move |cut_off: bool| {
+    let run_restore = move |truncate: bool| {
         let (locations, catalogue) = (locations.clone(), catalogue.clone());
         let (snapshots, in_use) = (snapshots.clone(), in_use.clone());
         tokio::task::spawn_blocking(move || {
-            assert!(cut_off || resume(&locations).unwrap().is_none());
+            assert!(truncate || resume(&locations).unwrap().is_none());
             let mut open = |_: u64, part: &GroupSnapshot| {
                 let mut snapshot = snapshots[usize::from(part.group.0)].clone();
-                if cut_off && part.group.0 == 2 {
+                if truncate && part.group.0 == 2 {
                     snapshot.truncate(snapshot.len() / 2);
                 }
                 Ok(Box::new(Cursor::new(snapshot)) as Box<dyn Read + Send>)
@@ -145,16 +145,19 @@ async fn cluster_is_restored_from_backup_after_losing_all_replicas() {
             restored.publish().map(|()| comparison)
         })
     };
-    assert!(matches!(found(false).await.unwrap(), Err(RestoreError::Occupied(_))), "replicas are there");
-    let whole = resume(&in_place).unwrap().expect("the new ones wait beside them");
-    assert_eq!(whole.occupied_dirs().unwrap().len(), 3);
-    drop(whole);
+    assert!(
+        matches!(run_restore(false).await.unwrap(), Err(RestoreError::Occupied(_))),
+        "replicas are there"
+    );
+    let staged = resume(&in_place).unwrap().expect("the new ones wait beside them");
+    assert_eq!(staged.occupied_dirs().unwrap().len(), 3);
+    drop(staged);
     for id in 1..=3 {
         std::fs::remove_dir_all(cluster.dir(id)).unwrap();
     }
-    assert!(matches!(found(true).await.unwrap(), Err(RestoreError::Backup { group: 2, .. })));
+    assert!(matches!(run_restore(true).await.unwrap(), Err(RestoreError::Backup { group: 2, .. })));
     assert!(!cluster.dir(1).exists(), "nothing is there before everything is");
-    found(false).await.unwrap().unwrap();
+    run_restore(false).await.unwrap().unwrap();
 
     cluster.start_all(true).await;
     let metadata = cluster.connect().await;

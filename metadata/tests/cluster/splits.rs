@@ -130,8 +130,11 @@ async fn split_under_load_loses_and_duplicates_nothing() {
                 let all: BTreeSet<&String> = listed.iter().collect();
                 assert_eq!(all.len(), listed.len(), "a key is listed twice");
                 for (number, count) in before.into_iter().enumerate() {
-                    let there = all.range(format!("{number}/")..format!("{number}0")).count();
-                    assert!(there as u64 >= count, "{there} of {count} keys of writer {number} are listed");
+                    let listed_count = all.range(format!("{number}/")..format!("{number}0")).count();
+                    assert!(
+                        listed_count as u64 >= count,
+                        "{listed_count} of {count} keys of writer {number} are listed"
+                    );
                 }
             }
         })

@@ -42,7 +42,7 @@ impl Worker {
         map_source: MapSource,
     ) -> Result<Classified, CollectError> {
         let mut classified = Classified::default();
-        let mut stripes: Vec<StripeId> = copies.iter().map(|held| held.key.stripe).collect();
+        let mut stripes: Vec<StripeId> = copies.iter().map(|copy| copy.key.stripe).collect();
         stripes.dedup();
         let mut outcomes = BTreeMap::new();
         for group in stripes.chunk_by(|one, next| one.meta_group == next.meta_group) {
@@ -69,17 +69,17 @@ impl Worker {
             MapSource::Latest => self.metadata.refresh_map().await?,
         };
         // Backups of the metadata have no rows; who keeps them removes them.
-        for held in copies.iter().filter(|held| !held.key.stripe.is_backup()) {
-            let outcome = outcomes.get(&held.key.stripe).unwrap_or(&StripeState::Unknown);
+        for copy in copies.iter().filter(|copy| !copy.key.stripe.is_backup()) {
+            let outcome = outcomes.get(&copy.key.stripe).unwrap_or(&StripeState::Unknown);
             match outcome {
                 #[cfg(feature = "planted-bugs")]
-                StripeState::Undecided if by_clock::is_expired(held.key.stripe) => {
-                    classified.garbage.push(*held)
+                StripeState::Undecided if by_clock::is_expired(copy.key.stripe) => {
+                    classified.garbage.push(*copy)
                 }
                 StripeState::Undecided => classified.open += 1,
                 StripeState::Unknown => classified.unknown += 1,
-                _ if is_needed(&map, outcome, held.key.index, target) => {}
-                _ => classified.garbage.push(*held),
+                _ if is_needed(&map, outcome, copy.key.index, target) => {}
+                _ => classified.garbage.push(*copy),
             }
         }
         Ok(classified)

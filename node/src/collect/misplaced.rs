@@ -59,9 +59,9 @@ impl Worker {
                 }
             }
         }
-        let is_home = |held: &StoredCopy| {
-            referenced.get(&held.key.stripe).is_some_and(|group| slots.0.contains(&(*group, held.key.index)))
+        let is_home = |copy: &StoredCopy| {
+            referenced.get(&copy.key.stripe).is_some_and(|group| slots.0.contains(&(*group, copy.key.index)))
         };
-        Ok(copies.into_iter().filter(|held| !is_home(held)).collect())
+        Ok(copies.into_iter().filter(|copy| !is_home(copy)).collect())
     }
 }

@@ -53,8 +53,8 @@ impl Collector {
     pub(crate) fn start(config: &NodeConfig, opened: watch::Receiver<Targets>, metadata: Metadata) -> Self {
         let counters = Arc::<Counters>::default();
         let limiter = RateLimiter::new(config.collect.copies_per_second);
-        let (pause, counters_of_worker) = (config.collect.pause, Arc::clone(&counters));
-        let worker = Arc::new(Worker { metadata, limiter, pause, counters: counters_of_worker });
+        let (pause, worker_counters) = (config.collect.pause, Arc::clone(&counters));
+        let worker = Arc::new(Worker { metadata, limiter, pause, counters: worker_counters });
         let _task = BackgroundTask::spawn(worker.run(opened.clone()));
         Self { counters, opened, _task }
     }
@@ -62,7 +62,7 @@ impl Collector {
     /// What it has done, and what it knows of.
     pub fn progress(&self) -> GcProgress {
         let targets = self.opened.borrow().clone();
-        let sum = |of: fn(&Target<Buffer>) -> u64| targets.values().map(|target| of(target)).sum();
+        let sum = |metric: fn(&Target<Buffer>) -> u64| targets.values().map(|target| metric(target)).sum();
         GcProgress {
             bytes_dead: sum(Target::dead_bytes),
             bytes_moved: sum(Target::moved_bytes),

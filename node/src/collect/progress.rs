@@ -48,13 +48,13 @@ impl Counters {
     }
 
     pub(super) fn progress(&self) -> GcProgress {
-        let of = |counter: &AtomicU64| counter.load(Ordering::Acquire);
+        let load = |counter: &AtomicU64| counter.load(Ordering::Acquire);
         GcProgress {
-            rounds: of(&self.rounds),
-            copies_buried: of(&self.copies_tombstoned),
-            bytes_buried: of(&self.bytes_tombstoned),
-            copies_open: of(&self.copies_open),
-            copies_unknown: of(&self.copies_unknown),
+            rounds: load(&self.rounds),
+            copies_buried: load(&self.copies_tombstoned),
+            bytes_buried: load(&self.bytes_tombstoned),
+            copies_open: load(&self.copies_open),
+            copies_unknown: load(&self.copies_unknown),
             targets_barred: self.targets_blocked.load(Ordering::Relaxed),
             bytes_dead: 0,
             bytes_moved: 0,

@@ -30,33 +30,33 @@ pub(super) struct Sweep<'a> {
 impl Sweep<'_> {
     pub(super) async fn run(&self) -> Result<RoundStats, CollectError> {
         let mut round = RoundStats::default();
-        let Some(mut known) = self.trusted_incarnation().await? else {
+        let Some(mut incarnation) = self.trusted_incarnation().await? else {
             round.targets_blocked += 1;
             return Ok(round);
         };
-        let before = known.clone();
+        let before = incarnation.clone();
         let slots = TargetSlots::new(&self.worker.metadata.map(), self.target.id());
         let (mut after, mut candidates) = (None, Vec::new());
         loop {
             let page = self.page(after).await?;
             self.worker.limiter.acquire(page.copies.len()).await;
             let misplaced = self.worker.misplaced(&slots, page.copies).await?;
-            let sorted = self.worker.classify(self.target.id(), &misplaced, MapSource::Cached).await?;
-            round.copies_open += sorted.open;
-            round.copies_unknown += sorted.unknown;
-            candidates.extend(sorted.garbage);
+            let classified = self.worker.classify(self.target.id(), &misplaced, MapSource::Cached).await?;
+            round.copies_open += classified.open;
+            round.copies_unknown += classified.unknown;
+            candidates.extend(classified.garbage);
             after = page.next;
             // Together: a tombstone of one copy takes as much room as one of seventy.
             while candidates.len() >= TOMBSTONE_BATCH || (after.is_none() && !candidates.is_empty()) {
                 let rest = candidates.split_off(candidates.len().min(TOMBSTONE_BATCH));
-                self.tombstone_garbage(&std::mem::replace(&mut candidates, rest), &mut known).await?;
+                self.tombstone_garbage(&std::mem::replace(&mut candidates, rest), &mut incarnation).await?;
             }
             if after.is_none() {
                 break;
             }
         }
-        if known != before {
-            self.save_incarnation(known).await?;
+        if incarnation != before {
+            self.save_incarnation(incarnation).await?;
         }
         Ok(round)
     }
@@ -77,17 +77,17 @@ impl Sweep<'_> {
     async fn tombstone_garbage(
         &self,
         candidates: &[StoredCopy],
-        known: &mut MetadataIncarnation,
+        incarnation: &mut MetadataIncarnation,
     ) -> Result<(), CollectError> {
-        let burial = self.await_disk(self.target.lock_for_tombstoning()).await;
-        let sorted = self.worker.classify(self.target.id(), candidates, MapSource::Latest).await?;
+        let tombstone_guard = self.await_disk(self.target.lock_for_tombstoning()).await;
+        let classified = self.worker.classify(self.target.id(), candidates, MapSource::Latest).await?;
         // Only now: whoever answered before that was in the state that is known, or in an earlier life of it.
-        self.check(&sorted.applied, known).await?;
-        let keys: Vec<ShardKey> = sorted.garbage.iter().map(|held| held.key).collect();
+        self.check(&classified.applied, incarnation).await?;
+        let keys: Vec<ShardKey> = classified.garbage.iter().map(|copy| copy.key).collect();
         self.await_disk(self.target.delete_async(keys)).await?;
-        drop(burial);
-        let bytes = sorted.garbage.iter().map(|held| held.record_bytes).sum();
-        self.worker.counters.record_tombstones(sorted.garbage.len(), bytes);
+        drop(tombstone_guard);
+        let bytes = classified.garbage.iter().map(|copy| copy.record_bytes).sum();
+        self.worker.counters.record_tombstones(classified.garbage.len(), bytes);
         Ok(())
     }
 

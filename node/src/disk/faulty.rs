@@ -110,13 +110,13 @@ impl FaultyDisk {
     /// the seed's sequence says so; with seed 0 none does.
     pub fn after_power_cut(&self, seed: u64, index_dir: &Path) -> Self {
         let state = self.state.lock();
-        let mut dice = seed;
+        let mut rng_state = seed;
         let mut files = state.files.clone();
         for file in files.values_mut() {
             for offset in std::mem::take(&mut file.dirty) {
                 // splitmix64, so that a test is replayed from its seed.
-                dice = dice.wrapping_add(0x9e37_79b9_7f4a_7c15);
-                let mixed = (dice ^ (dice >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+                rng_state = rng_state.wrapping_add(0x9e37_79b9_7f4a_7c15);
+                let mixed = (rng_state ^ (rng_state >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
                 if (mixed ^ (mixed >> 31)) & 1 == 1 && seed != 0 {
                     file.persist_block(offset);
                 }
@@ -183,8 +183,8 @@ impl Contents {
         if self.written.len() < end {
             self.written.resize(end, 0);
         }
-        if let Some(place) = self.written.get_mut(offset..end) {
-            place.copy_from_slice(bytes);
+        if let Some(range) = self.written.get_mut(offset..end) {
+            range.copy_from_slice(bytes);
         }
         self.dirty.extend((offset..end).step_by(BLOCK_BYTES));
     }
@@ -342,14 +342,14 @@ impl Engine for FaultyDisk {
         for read in reads {
             let file = state.files.get(&read.file.0);
             let start = read.offset as usize;
-            let place = read.offset..read.offset + read.into.len() as u64;
-            let mut is_bad = state.faults.unreadable_at.is_some_and(|offset| place.contains(&offset));
+            let range = read.offset..read.offset + read.into.len() as u64;
+            let mut is_bad = state.faults.unreadable_at.is_some_and(|offset| range.contains(&offset));
             let (segments, left) = &mut state.faults.fail_segment_reads;
-            let is_one = |(name, inode): (&String, &u64)| {
+            let is_failing_segment = |(name, inode): (&String, &u64)| {
                 let number = name.strip_prefix("segment-").and_then(|number| number.parse().ok());
                 *inode == read.file.0 && number.is_some_and(|number: u32| number < *segments)
             };
-            if *left > 0 && state.names.iter().any(is_one) {
+            if *left > 0 && state.names.iter().any(is_failing_segment) {
                 *left -= 1;
                 is_bad = true;
             }

@@ -190,13 +190,13 @@ impl RemoteNode {
                 Ok(peer) => request(&peer).await,
                 Err(error) => Err(error),
             };
-            let passes = matches!(
+            let is_transient = matches!(
                 response,
                 Err(FetchError::ConnectionLost
                     | FetchError::MemoryTimeout
                     | FetchError::Rejected(ShardError::Overloaded))
             );
-            if !passes || tries == ATTEMPTS_MAX || self.is_abandoned.load(Ordering::Relaxed) {
+            if !is_transient || tries == ATTEMPTS_MAX || self.is_abandoned.load(Ordering::Relaxed) {
                 if matches!(response, Err(FetchError::ConnectionLost))
                     && !self.is_abandoned.swap(true, Ordering::Relaxed)
                 {
@@ -219,7 +219,7 @@ impl RemoteTarget {
     async fn page(&self, after: Option<ShardKey>, limit: usize) -> Result<Page, FetchError> {
         let (target, after) = (self.id, after.as_ref().map(CopyKey::from));
         let limit = limit.min(usize::from(COPIES_MAX)) as u16;
-        let requested = self.node.with_retries(async |peer| {
+        let response = self.node.with_retries(async |peer| {
             match peer
                 .request(RESPONSE_TIMEOUT, |request| ToNode::ListCopies { request, target, after, limit })
                 .await?
@@ -228,26 +228,26 @@ impl RemoteTarget {
                 _ => Err(FetchError::WrongShard),
             }
         });
-        let listed = requested.await?;
-        let held = |(name, payload_bytes)| StoredCopy {
+        let listed = response.await?;
+        let to_stored_copy = |(name, payload_bytes)| StoredCopy {
             key: ShardKey::from(name),
             payload_bytes,
             record_bytes: record_bytes(payload_bytes as usize) as u64,
             sequence: 0,
         };
         Ok(Page {
-            copies: listed.entries.into_iter().map(held).collect(),
+            copies: listed.entries.into_iter().map(to_stored_copy).collect(),
             next: listed.next.map(ShardKey::from),
         })
     }
 
-    async fn payload(&self, held: &StoredCopy) -> Result<Vec<u8>, FetchError> {
-        let StoredCopy { key: ShardKey { stripe, index, digest }, payload_bytes, .. } = *held;
+    async fn payload(&self, copy: &StoredCopy) -> Result<Vec<u8>, FetchError> {
+        let StoredCopy { key: ShardKey { stripe, index, digest }, payload_bytes, .. } = *copy;
         let (shard, bytes) = (ShardRef { stripe, index, target: self.id, digest }, payload_bytes as usize);
         if bytes > SHARD_BYTES_MAX {
             return Err(FetchError::WrongShard);
         }
-        let requested = self.node.with_retries(async |peer| {
+        let response = self.node.with_retries(async |peer| {
             let memory = self.node.domain.pool().lease(bytes).await.map_err(|_| FetchError::MemoryTimeout)?;
             let req = |request, into| ToNode::Fetch { request, shard, offset: 0, bytes: payload_bytes, into };
             let (memory, table) = peer.fetch(memory, 0..bytes, RESPONSE_TIMEOUT, req).await?;
@@ -257,7 +257,7 @@ impl RemoteTarget {
                 && verify_blocks(payload, 0, &table.block_sums).is_ok();
             if is_expected { Ok(payload.to_vec()) } else { Err(FetchError::WrongShard) }
         });
-        requested.await
+        response.await
     }
 }
 
@@ -272,7 +272,7 @@ impl RecoverySource for RemoteTarget {
             page => page.map_err(TargetError::Remote),
         }
     }
-    fn read(&self, held: &StoredCopy) -> Result<Vec<u8>, TargetError> {
-        self.node.runtime.block_on(self.payload(held)).map_err(TargetError::Remote)
+    fn read(&self, copy: &StoredCopy) -> Result<Vec<u8>, TargetError> {
+        self.node.runtime.block_on(self.payload(copy)).map_err(TargetError::Remote)
     }
 }

@@ -95,9 +95,9 @@ impl<'a> Assignment<'a> {
             let override_target = row.override_for(index);
             let is_tried = self.skipped.is_none_or(|skipped| !skipped.contains(row.id, index));
             let is_moving = self.moving.contains_key(&(row.group, index));
-            let is_requested = ((override_target.is_some() && is_tried) || is_moving)
+            let is_needed = ((override_target.is_some() && is_tried) || is_moving)
                 && !self.map.should_stay_misplaced(row, index);
-            is_requested.then_some(NeededShard { index, target, override_target })
+            is_needed.then_some(NeededShard { index, target, override_target })
         };
         ShardIndex::all().filter_map(needed).collect()
     }

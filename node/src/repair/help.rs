@@ -91,9 +91,9 @@ fn compute(
     mut memory: Buffer,
 ) -> Result<Result<Fetched<Buffer>, Buffer>, FetchError> {
     let bytes = row.shard_bytes();
-    let place = memory.get_mut(..bytes).ok_or(FetchError::Rejected(ShardError::Malformed))?;
-    reconstruct(codec, row, inputs, &mut [(index.get(), &mut *place)])?;
-    let table = ShardTable { payload_bytes: bytes as u32, block_sums: block_sums(place).to_vec() };
+    let payload = memory.get_mut(..bytes).ok_or(FetchError::Rejected(ShardError::Malformed))?;
+    reconstruct(codec, row, inputs, &mut [(index.get(), &mut *payload)])?;
+    let table = ShardTable { payload_bytes: bytes as u32, block_sums: block_sums(payload).to_vec() };
     let is_right = matches_digest(row, index, &table);
     Ok(if is_right { Ok(Fetched { memory, range: 0..bytes, table }) } else { Err(memory) })
 }
@@ -143,8 +143,8 @@ impl HelperGuard<'_> {
 
 impl Drop for HelperGuard<'_> {
     fn drop(&mut self) {
-        if let Some(asking) = self.loads.0.lock().get_mut(&self.node) {
-            asking.shards -= 1;
+        if let Some(load) = self.loads.0.lock().get_mut(&self.node) {
+            load.shards -= 1;
         }
     }
 }

@@ -53,17 +53,17 @@ impl Counters {
     }
 
     pub(super) fn progress(&self) -> RepairProgress {
-        let of = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
-        let bytes_rebuilt = of(&self.bytes_rebuilt);
+        let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
+        let bytes_rebuilt = load(&self.bytes_rebuilt);
         let bytes_per_second = self.round.lock().map_or(0, |(started, before)| {
             let milliseconds = (started.elapsed().as_millis() as u64).max(1);
             (bytes_rebuilt - before.min(bytes_rebuilt)).saturating_mul(1000) / milliseconds
         });
         RepairProgress {
-            shards_left: of(&self.remaining),
-            shards_rebuilt: of(&self.shards_rebuilt),
+            shards_left: load(&self.remaining),
+            shards_rebuilt: load(&self.shards_rebuilt),
             bytes_rebuilt,
-            bytes_read: of(&self.bytes_read),
+            bytes_read: load(&self.bytes_read),
             bytes_per_second,
         }
     }

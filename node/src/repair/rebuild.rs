@@ -40,7 +40,7 @@ pub(super) struct RepairContext {
 /// Whether a target has a shard already.
 enum LocalCopy {
     Intact,
-    No,
+    Missing,
     /// It cannot say now.
     Unknown,
 }
@@ -72,13 +72,13 @@ impl Job {
     pub(super) async fn run(self, context: &RepairContext) -> JobResult {
         let Self { row, needed } = self;
         let (mut repaired, mut missing, mut failed) = (Vec::new(), Vec::new(), Vec::new());
-        for each in needed {
-            match context.local_copy(&row, each).await {
-                LocalCopy::Intact => repaired.push(each),
-                LocalCopy::No if !context.rejecting_targets.lock().contains(&each.target) => {
-                    missing.push(each)
+        for shard_to_repair in needed {
+            match context.local_copy(&row, shard_to_repair).await {
+                LocalCopy::Intact => repaired.push(shard_to_repair),
+                LocalCopy::Missing if !context.rejecting_targets.lock().contains(&shard_to_repair.target) => {
+                    missing.push(shard_to_repair)
                 }
-                LocalCopy::No | LocalCopy::Unknown => failed.push(each),
+                LocalCopy::Missing | LocalCopy::Unknown => failed.push(shard_to_repair),
             }
         }
         let (mut lost, mut latency) = (Vec::new(), None);
@@ -86,15 +86,17 @@ impl Job {
         if !missing.is_empty() {
             // One after the other.
             let _reserved = context.sources.pool.reserve(record).await;
-            for each in missing {
+            for shard_to_repair in missing {
                 let started = Instant::now();
-                match context.copy(&row, each, SourceDisks::Healthy).await {
+                match context.copy(&row, shard_to_repair, SourceDisks::Healthy).await {
                     Some(record) => {
-                        context.store(each, record, &mut repaired, &mut failed).await;
+                        context.store(shard_to_repair, record, &mut repaired, &mut failed).await;
                         // What is not lost and merely moves has a pace of its own.
-                        latency = each.override_target.map(|_| (RepairMethod::Copied, started.elapsed()));
+                        latency = shard_to_repair
+                            .override_target
+                            .map(|_| (RepairMethod::Copied, started.elapsed()));
                     }
-                    None => lost.push(each),
+                    None => lost.push(shard_to_repair),
                 }
             }
             // Several are computed here, from one reading.
@@ -113,12 +115,14 @@ impl Job {
             match context.compute(&row, &mut lost, &mut repaired, &mut failed).await {
                 Ok(()) => latency = Some((RepairMethod::Computed, started.elapsed())),
                 Err(error) => {
-                    for each in lost {
-                        match context.copy(&row, each, SourceDisks::Poisoned).await {
-                            Some(record) => context.store(each, record, &mut repaired, &mut failed).await,
+                    for shard_to_repair in lost {
+                        match context.copy(&row, shard_to_repair, SourceDisks::Poisoned).await {
+                            Some(record) => {
+                                context.store(shard_to_repair, record, &mut repaired, &mut failed).await
+                            }
                             None => {
-                                tracing::warn!(stripe = %row.id, %error, shard = ?each, "failed to repair a stripe; will retry");
-                                failed.push(each);
+                                tracing::warn!(stripe = %row.id, %error, shard = ?shard_to_repair, "failed to repair a stripe; will retry");
+                                failed.push(shard_to_repair);
                             }
                         }
                     }
@@ -141,7 +145,7 @@ impl RepairContext {
         };
         match target.with_stall_timeout(RESPONSE_TIMEOUT.scaled(), verified).await {
             Ok(()) => LocalCopy::Intact,
-            Err(ShardError::NotFound | ShardError::Damaged | ShardError::Disk) => LocalCopy::No,
+            Err(ShardError::NotFound | ShardError::Damaged | ShardError::Disk) => LocalCopy::Missing,
             Err(_) => LocalCopy::Unknown,
         }
     }
@@ -220,10 +224,10 @@ impl RepairContext {
             unverified = (check == VerifyMode::ResultOnly).then_some(others);
             let is_all_data = inputs.iter().all(|chunk| chunk.index.get() < DATA_SHARDS);
             let records = self.reconstruct(row, lost, inputs).await?;
-            for (each, record) in std::mem::take(lost).into_iter().zip(records) {
+            for (shard_to_repair, record) in std::mem::take(lost).into_iter().zip(records) {
                 match record {
-                    Some(record) => self.store(each, record, repaired, failed).await,
-                    None => lost.push(each),
+                    Some(record) => self.store(shard_to_repair, record, repaired, failed).await,
+                    None => lost.push(shard_to_repair),
                 }
             }
             if check == VerifyMode::EachShard && is_all_data && !lost.is_empty() {

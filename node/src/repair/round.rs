@@ -41,8 +41,8 @@ pub(super) struct Round<'a> {
 
 impl<'a> Round<'a> {
     pub(super) fn new(worker: &'a Worker) -> Self {
-        let basis = retry_conditions(worker, worker.metadata.map().epoch);
-        Self { worker, skipped: worker.postponed.skipped(&basis, Instant::now()) }
+        let conditions = retry_conditions(worker, worker.metadata.map().epoch);
+        Self { worker, skipped: worker.postponed.skipped(&conditions, Instant::now()) }
     }
 
     pub(super) async fn run(self) -> Result<Outcome, RoundError> {
@@ -136,12 +136,12 @@ impl<'a> Round<'a> {
                     let _ = open.run_blocking(move |open| open.mark_unreferenced(&key)).await;
                 }
             }
-            let requested: Vec<NeededShard> = referenced
+            let needed: Vec<NeededShard> = referenced
                 .into_iter()
                 .map(|(target, key)| NeededShard { index: key.index, target, override_target: None })
                 .collect();
-            if let Some(row) = row.filter(|_| !requested.is_empty()) {
-                jobs.push(Job { row, needed: requested });
+            if let Some(row) = row.filter(|_| !needed.is_empty()) {
+                jobs.push(Job { row, needed });
             }
         }
         Ok(jobs)
@@ -170,9 +170,9 @@ impl<'a> Round<'a> {
         let mut rows = assignment.rows(&self.worker.metadata);
         while let Some(page) = rows.next().await? {
             for row in &page {
-                let requested = assignment.needed(row).len();
-                if requested > 0 {
-                    shards += requested as u64;
+                let needed = assignment.needed(row).len();
+                if needed > 0 {
+                    shards += needed as u64;
                     ranks.insert(assignment.rank(row));
                 }
             }

@@ -92,9 +92,9 @@ impl ShardSources {
         let candidates = (0..TOTAL_SHARDS)
             .filter_map(|step| ShardIndex::new((first.wrapping_add(step)) % TOTAL_SHARDS))
             .filter(|index| !lost.contains(index));
-        let askable =
+        let reachable =
             join_all(candidates.map(async |index| self.is_reachable(row, index).await.then_some(index)));
-        let mut left: Vec<ShardIndex> = askable.await.into_iter().flatten().collect();
+        let mut left: Vec<ShardIndex> = reachable.await.into_iter().flatten().collect();
         let rotation = |index: ShardIndex| {
             let parity = index.get().checked_sub(DATA_SHARDS)?;
             Some((parity + PARITY_SHARDS - first_parity?) % PARITY_SHARDS)

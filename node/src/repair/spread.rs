@@ -96,15 +96,15 @@ async fn jobs_to_spread(
             for row in rows {
                 let moves = map.respread_misplaced(&row, |target| writable_targets.contains(&target));
                 let moves = moves.into_iter().filter(|(_, to)| is_local(to));
-                let requested: Vec<NeededShard> = moves
+                let needed: Vec<NeededShard> = moves
                     .map(|(index, target)| NeededShard {
                         index,
                         target,
                         override_target: row.override_for(index),
                     })
                     .collect();
-                if !requested.is_empty() {
-                    due.push((map.redundancy(&row).survives, Job { row, needed: requested }));
+                if !needed.is_empty() {
+                    due.push((map.redundancy(&row).survives, Job { row, needed }));
                 }
             }
             // The narrowest of all are kept, however many there are.

@@ -26,7 +26,7 @@ pub(super) fn list_page(
 }
 
 fn to_response(Page { copies, next }: Page) -> Copies {
-    let held =
+    let entries =
         copies.iter().map(|StoredCopy { key, payload_bytes, .. }| (CopyKey::from(key), *payload_bytes));
-    Copies { entries: held.collect(), next: next.as_ref().map(CopyKey::from) }
+    Copies { entries: entries.collect(), next: next.as_ref().map(CopyKey::from) }
 }

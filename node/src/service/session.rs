@@ -223,8 +223,8 @@ impl Session {
     ) -> Result<(), SessionError> {
         let grant = self.grant(memory)?;
         let next = grant.remote();
-        if let Some(place) = self.slots.get_mut(usize::from(slot)) {
-            *place = Some(grant);
+        if let Some(entry) = self.slots.get_mut(usize::from(slot)) {
+            *entry = Some(grant);
         }
         self.send(&FromNode::Stored { slot, result: result.map(|_durable: Durable| ()), next }).await
     }
@@ -324,15 +324,15 @@ impl Session {
     fn read(&mut self, fetch: Fetch, memory: Buffer) {
         let Some(target) = self.inner.target(fetch.shard.target) else { return };
         let pending = self.pending();
-        let requested =
+        let range =
             FetchRange { key: ShardKey::from(&fetch.shard), offset: fetch.offset, bytes: fetch.bytes };
         self.fetching += 1;
-        let response = move |result: Result<Fetched<Buffer>, (Buffer, ShardError)>| {
+        let on_done = move |result: Result<Fetched<Buffer>, (Buffer, ShardError)>| {
             let result = result.map_err(|(_, error)| error);
             pending.send(StorageResponse::Fetched { fetch, result });
         };
-        let reading = ReadOptions { unverified: fetch.unverified, background: self.is_background };
-        target.fetch_with(reading, requested, memory, Box::new(response));
+        let options = ReadOptions { unverified: fetch.unverified, background: self.is_background };
+        target.fetch_with(options, range, memory, Box::new(on_done));
     }
 
     async fn on_fetched(
@@ -386,15 +386,15 @@ impl Session {
         for (position, shard) in shards.iter().enumerate() {
             let pending = self.pending();
             let ShardRef { stripe, index, target: target_id, .. } = *shard;
-            let response = move |result| {
+            let on_done = move |result| {
                 if let Err(error @ (ShardError::Damaged | ShardError::Disk)) = result {
                     tracing::warn!(%target_id, %stripe, %index, %error, "found a bad shard; queued for repair");
                 }
                 pending.send(StorageResponse::Verified { request, position, result });
             };
             match self.inner.target(shard.target) {
-                Some(target) => target.verify(ShardKey::from(shard), Box::new(response)),
-                None => response(Err(self.inner.unavailable_error(shard.target))),
+                Some(target) => target.verify(ShardKey::from(shard), Box::new(on_done)),
+                None => on_done(Err(self.inner.unavailable_error(shard.target))),
             }
         }
         Ok(())
@@ -407,8 +407,8 @@ impl Session {
         result: Result<(), ShardError>,
     ) -> Result<(), SessionError> {
         let Some(verifying) = self.verifying.get_mut(&request) else { return Ok(()) };
-        if let Some(place) = verifying.results.get_mut(position) {
-            *place = result;
+        if let Some(entry) = verifying.results.get_mut(position) {
+            *entry = result;
         }
         verifying.remaining -= 1;
         if verifying.remaining > 0 {

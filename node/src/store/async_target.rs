@@ -21,12 +21,12 @@ impl<M: RecordMemory> Target<M> {
     /// may yet be done.
     pub async fn with_stall_timeout<T>(
         &self,
-        most: Duration,
+        stall_timeout: Duration,
         operation: impl Future<Output = Result<T, ShardError>>,
     ) -> Result<T, ShardError> {
         let mut operation = pin!(operation);
-        while u128::from(self.view.health().timing.busy_ms()) < most.as_millis() {
-            if let Ok(response) = timeout(most / POLLS_PER_TIMEOUT, operation.as_mut()).await {
+        while u128::from(self.view.health().timing.busy_ms()) < stall_timeout.as_millis() {
+            if let Ok(response) = timeout(stall_timeout / POLLS_PER_TIMEOUT, operation.as_mut()).await {
                 return response;
             }
         }
@@ -35,43 +35,43 @@ impl<M: RecordMemory> Target<M> {
 
     /// [`Target::store`], until the record is durable.
     pub async fn store_async(&self, record: Verified<M>) -> Result<Durable, ShardError> {
-        let (response, responded) = oneshot::channel();
+        let (sender, receiver) = oneshot::channel();
         // An error in sending: whoever asked has gone.
-        self.store(record, Box::new(|StoreOutcome { result, .. }| drop(response.send(result))));
-        responded.await.unwrap_or(Err(ShardError::TargetOut))
+        self.store(record, Box::new(|StoreOutcome { result, .. }| drop(sender.send(result))));
+        receiver.await.unwrap_or(Err(ShardError::TargetOut))
     }
 
     /// [`Target::fetch_with`], until the blocks are there.
     pub async fn fetch_async(
         &self,
-        reading: ReadOptions,
-        requested: FetchRange,
+        options: ReadOptions,
+        range: FetchRange,
         memory: M,
     ) -> Result<Fetched<M>, ShardError> {
-        let (response, responded) = oneshot::channel();
-        let pass_on =
-            |result: Result<_, (M, ShardError)>| drop(response.send(result.map_err(|(_, error)| error)));
-        self.fetch_with(reading, requested, memory, Box::new(pass_on));
-        responded.await.unwrap_or(Err(ShardError::TargetOut))
+        let (sender, receiver) = oneshot::channel();
+        let forward =
+            |result: Result<_, (M, ShardError)>| drop(sender.send(result.map_err(|(_, error)| error)));
+        self.fetch_with(options, range, memory, Box::new(forward));
+        receiver.await.unwrap_or(Err(ShardError::TargetOut))
     }
 
     /// [`Target::verify`], until the copy was read.
     pub async fn verify_async(&self, key: ShardKey) -> Result<(), ShardError> {
-        let (response, responded) = oneshot::channel();
+        let (sender, receiver) = oneshot::channel();
         self.verify(
             key,
             Box::new(|result| {
-                let _ = response.send(result);
+                let _ = sender.send(result);
             }),
         );
-        responded.await.unwrap_or(Err(ShardError::TargetOut))
+        receiver.await.unwrap_or(Err(ShardError::TargetOut))
     }
 
     /// [`Target::delete`], until the copies are buried.
     pub async fn delete_async(&self, keys: Vec<ShardKey>) -> Result<Durable, ShardError> {
-        let (response, responded) = oneshot::channel();
-        self.delete(keys, Box::new(|result| drop(response.send(result))));
-        responded.await.unwrap_or(Err(ShardError::TargetOut))
+        let (sender, receiver) = oneshot::channel();
+        self.delete(keys, Box::new(|result| drop(sender.send(result))));
+        receiver.await.unwrap_or(Err(ShardError::TargetOut))
     }
 
     /// Asks what may wait for the disk, on a thread that is there for that.

@@ -102,7 +102,7 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
         self.attempts.retain(|generation, _| state.generations.contains(generation));
         let should_retry = |generation, records| {
             let has_changed =
-                |attempts: &Attempt| records < attempts.records || state.next_order > attempts.retry_at_order;
+                |attempt: &Attempt| records < attempt.records || state.next_order > attempt.retry_at_order;
             self.attempts.get(&generation).is_none_or(has_changed)
         };
         state.victims(&self.shared.space, should_retry)
@@ -117,26 +117,27 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
             {
                 let state = self.shared.space.lock();
                 tombstones.extend(
-                    self.pending_tombstones.drain(..).filter(|pending_tombstones| {
-                        state.generations.contains(&pending_tombstones.generation)
-                    }),
+                    self.pending_tombstones
+                        .drain(..)
+                        .filter(|tombstone| state.generations.contains(&tombstone.generation)),
                 );
             }
             let moved = self.move_out(header, records, &mut tombstones);
-            tombstones.retain(|pending_tombstones| !found.contains(&tombstone_id(pending_tombstones)));
+            tombstones.retain(|tombstone| !found.contains(&tombstone_id(tombstone)));
             self.pending_tombstones = tombstones;
             moved?;
             self.forget_tombstones(header);
         }
         let state = self.shared.space.lock();
         self.shared.space.publish_dead_bytes(&state);
-        let left = state
+        let remaining = state
             .segments
             .get(&header.number)
             .filter(|segment| segment.header.generation == header.generation);
-        if let Some(left) = left {
+        if let Some(remaining) = remaining {
             let retry_at_order = state.next_order + state.segments.len() as u64 / 2;
-            self.attempts.insert(header.generation, Attempt { records: left.live.records, retry_at_order });
+            self.attempts
+                .insert(header.generation, Attempt { records: remaining.live.records, retry_at_order });
         }
         Ok(())
     }
@@ -163,11 +164,11 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
                 moves.tombstones.clone_from(tombstones);
             }
             let has_tombstones = !moves.tombstones.is_empty();
-            let left = self.send(moves)?;
+            let old_copies = self.send(moves)?;
             if has_tombstones {
                 tombstones.clear();
             }
-            tombstones.extend(left);
+            tombstones.extend(old_copies);
             self.throttle(u64::from(bytes));
         }
         self.send(MoveBatch { records: Vec::new(), tombstones: tombstones.clone() })?;
@@ -185,13 +186,13 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
 
     /// Reads the heads of a segment's records.
     fn scan_segment(&mut self, header: &SegmentHeader) -> Result<LiveContents, ShardError> {
-        let lives = self.shared.space.lock().generations.clone();
+        let generations = self.shared.space.lock().generations.clone();
         let (file, generation) = self.shared.open_segment(header.number).map_err(|_| ShardError::Disk)?;
         let length = self.shared.disk.length(&file).map_err(|_| ShardError::Disk)?;
         if generation != header.generation {
             return Err(ShardError::NotFound);
         }
-        let mut rest = LiveContents::default();
+        let mut live = LiveContents::default();
         let mut scan =
             SegmentScanner::new(&mut self.engine, file.as_ref(), length, *header, FIRST_RECORD, false);
         while let Some(found) = scan.next_record() {
@@ -201,18 +202,18 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
                     let row = self.shared.find(&key)?;
                     let is_current =
                         |row: &IndexRow| (row.segment, row.offset) == (header.number, found.offset);
-                    rest.records.extend(row.filter(is_current).map(|row| (key, row)));
+                    live.records.extend(row.filter(is_current).map(|row| (key, row)));
                 }
                 Entry::Tombstones(entries) => {
                     let is_needed = |entry: &Tombstone| {
-                        entry.generation != header.generation && lives.contains(&entry.generation)
+                        entry.generation != header.generation && generations.contains(&entry.generation)
                     };
-                    rest.tombstones.extend(entries.into_iter().filter(is_needed));
+                    live.tombstones.extend(entries.into_iter().filter(is_needed));
                 }
                 Entry::Torn(_) => {}
             }
         }
-        Ok(rest)
+        Ok(live)
     }
 
     /// A whole good record; one that is damaged or cannot be read stays, for repair to rebuild it.
@@ -238,9 +239,9 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
         if moves.records.is_empty() && moves.tombstones.is_empty() {
             return Ok(Vec::new());
         }
-        let (response, responded) = sync_channel(1);
-        self.queue.push(AppendJob::Move(moves, response)).map_err(|_| ShardError::Overloaded)?;
-        responded.recv().map_err(|_| ShardError::TargetOut)?
+        let (sender, receiver) = sync_channel(1);
+        self.queue.push(AppendJob::Move(moves, sender)).map_err(|_| ShardError::Overloaded)?;
+        receiver.recv().map_err(|_| ShardError::TargetOut)?
     }
 
     fn throttle(&self, bytes: u64) {

@@ -192,8 +192,8 @@ fn with_good_checksums(bytes: &[u8], trust: Trust) -> Vec<u8> {
     if record.get(64..72) == Some(b"10-4gone") {
         let count = record.get(74..76).map_or(0, |count| usize::from(count[0]) | usize::from(count[1]) << 8);
         let crc = record.get(TABLE_OFFSET..TABLE_OFFSET + count * 56).map(crc64);
-        if let (Some(crc), Some(place)) = (crc, record.get_mut(88..96)) {
-            place.copy_from_slice(&crc.to_le_bytes());
+        if let (Some(crc), Some(dest)) = (crc, record.get_mut(88..96)) {
+            dest.copy_from_slice(&crc.to_le_bytes());
         }
     } else if let Ok(header) = ShardHeader::read(&record, crc64) {
         let (payload_bytes, start) =
@@ -201,12 +201,12 @@ fn with_good_checksums(bytes: &[u8], trust: Trust) -> Vec<u8> {
         let payload = record.get(start..start + payload_bytes).filter(|_| trust == Trust::Payload);
         let sums = payload.map(tenfour_erasure::block_sums);
         let sums = sums.iter().flat_map(|sums| sums.iter()).flat_map(|sum| sum.to_le_bytes());
-        record.iter_mut().skip(TABLE_OFFSET).zip(sums).for_each(|(place, byte)| *place = byte);
+        record.iter_mut().skip(TABLE_OFFSET).zip(sums).for_each(|(dest, byte)| *dest = byte);
         let blocks = payload_bytes.div_ceil(CRC_BLOCK_BYTES);
         let table = record.get(TABLE_OFFSET..TABLE_OFFSET + 8 * blocks).unwrap_or_default();
         let sums: Vec<u64> = table.as_chunks::<8>().0.iter().map(|sum| u64::from_le_bytes(*sum)).collect();
         let digest = shard_digest(header.stripe, header.index, header.payload_bytes, &sums);
-        record.iter_mut().skip(STAMP_BYTES + 40).zip(digest.0).for_each(|(place, byte)| *place = byte);
+        record.iter_mut().skip(STAMP_BYTES + 40).zip(digest.0).for_each(|(dest, byte)| *dest = byte);
     }
     with_block_crcs(&record, &[STAMP_BYTES])
 }
@@ -302,8 +302,8 @@ mod tests {
     fn index_row_corpus_passes() {
         let row = IndexRow { segment: 5, offset: 8192, payload_bytes: 3904, sequence: 77 };
         let position = Position { order: 4, offset: 8192, next_sequence: 78 };
-        let checkpoint = |lives_below, gap| {
-            Checkpoint { target_generation: 9, position, generations_below: lives_below, gap }.to_bytes()
+        let checkpoint = |generations_below, gap| {
+            Checkpoint { target_generation: 9, position, generations_below, gap }.to_bytes()
         };
         let live = LiveStats { order: 4, records: 5, bytes: 6 };
         let summary = |header| {

@@ -69,11 +69,11 @@ impl<F> GenerationJournal<F> {
         engine: &mut E,
         header: &SegmentHeader,
     ) -> io::Result<()> {
-        let place = ring_position(header.order);
-        if let Some(entry) = self.ring.get_mut(place) {
+        let position = ring_position(header.order);
+        if let Some(entry) = self.ring.get_mut(position) {
             *entry = Some(*header);
         }
-        let first = place / HEADERS_PER_BLOCK * HEADERS_PER_BLOCK;
+        let first = position / HEADERS_PER_BLOCK * HEADERS_PER_BLOCK;
         let mut block = AlignedBuffer::zeroed(BLOCK_BYTES);
         for (bytes, entry) in block.chunks_exact_mut(HEADER_BYTES).zip(self.ring.iter().skip(first)) {
             if let Some(entry) = entry {
@@ -124,14 +124,14 @@ fn try_read<D: Disk>(disk: &D, target_generation: u64) -> io::Result<Option<Gene
     let copies = [read(0), read(1)];
     let mut ring = Vec::with_capacity(RING_ENTRIES);
     for start in (0..RING_BYTES).step_by(HEADER_BYTES) {
-        let whole = copies.iter().flatten().filter_map(|copy| {
+        let valid = copies.iter().flatten().filter_map(|copy| {
             let bytes = copy.get(start..start + HEADER_BYTES)?;
             let header = SegmentHeader::from_bytes(bytes)
                 .filter(|header| header.target_generation == target_generation);
             (header.is_some() || bytes.iter().all(|byte| *byte == 0)).then_some(header)
         });
         // Of two that differ one was being written, or never was.
-        let newest = whole.max_by_key(|header| header.map(|header| header.order));
+        let newest = valid.max_by_key(|header| header.map(|header| header.order));
         let Some(newest) = newest else { return Ok(None) };
         ring.push(newest);
     }
@@ -196,12 +196,12 @@ mod tests {
         let mut engine = disk.engine().unwrap();
         let mut journal = GenerationJournal::open(&disk, &mut engine, &header(5)).unwrap();
         journal.record(&mut engine, &header(6)).unwrap();
-        let ring_position = 6 * HEADER_BYTES + 20;
+        let offset = 6 * HEADER_BYTES + 20;
         for copy in 0..COPIES {
             let damaged = disk.after_power_cut(0, dir.path());
-            damaged.damage(FILE, |bytes| bytes[copy * RING_BYTES + ring_position] ^= 1);
+            damaged.damage(FILE, |bytes| bytes[copy * RING_BYTES + offset] ^= 1);
             assert_eq!(segments_since(&damaged, 6), Some(vec![5, 6]), "copy {copy}");
-            damaged.damage(FILE, |bytes| bytes[(1 - copy) * RING_BYTES + ring_position] ^= 1);
+            damaged.damage(FILE, |bytes| bytes[(1 - copy) * RING_BYTES + offset] ^= 1);
             assert_eq!(segments_since(&damaged, 6), None, "both");
         }
         disk.set_faults(Faults { unreadable_at: Some(0), ..Faults::default() });

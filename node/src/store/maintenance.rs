@@ -222,7 +222,7 @@ impl<D: Disk> Maintenance<D> {
         let shared = Arc::clone(&self.shared);
         shared.update_file_capacity()?;
         self.open_journal()?;
-        let (recycled, number, order, floor, free, wants_spare) = {
+        let (recycled, number, order, min_sequence, free, wants_spare) = {
             let mut state = shared.space.lock();
             let wants_spare = std::mem::take(&mut state.needs_spare);
             let spare = if wants_spare { 0 } else { shared.space.spare_segments() };
@@ -241,22 +241,22 @@ impl<D: Disk> Maintenance<D> {
         let header = SegmentHeader {
             generation: rand::random(),
             order,
-            min_sequence: floor,
+            min_sequence,
             target_generation: shared.superblock_file.superblock.generation,
             segment_bytes: shared.space.segment_bytes,
             number,
         };
         let recorded =
             self.journal.as_mut().map_or(Ok(()), |journal| journal.record(&mut self.engine, &header));
-        let made = recorded.and_then(|()| match recycled {
+        let prepared = recorded.and_then(|()| match recycled {
             Some(_) => self.recycle(&header),
             None => self.create(&header),
         });
-        if made.is_err() {
+        if prepared.is_err() {
             // Until now a checkpoint would have said that it does not know this life.
             shared.space.lock().next_order += 1;
         }
-        match made {
+        match prepared {
             Ok(head) => self.publish(header, head, free - 1),
             Err(error) if is_no_space(&error) => {
                 let name = file_name(number);
@@ -308,14 +308,8 @@ impl<D: Disk> Maintenance<D> {
             }
             return Err(error);
         }
-        let (shut_down, limit) = (FIRST_RECORD, header.segment_bytes);
-        Ok(WriteHead {
-            number: header.number,
-            file: Arc::new(file),
-            end: shut_down,
-            zeroed: shut_down,
-            limit,
-        })
+        let (start, limit) = (FIRST_RECORD, header.segment_bytes);
+        Ok(WriteHead { number: header.number, file: Arc::new(file), end: start, zeroed: start, limit })
     }
 
     fn recycle(&mut self, header: &SegmentHeader) -> io::Result<WriteHead<D::File>> {
@@ -389,15 +383,15 @@ impl<D: Disk> Maintenance<D> {
 /// Whether an index that has failed for so long, and was opened again, may yet be written. It does not say what its own thread met: that may
 /// have been a lack of file descriptors.
 fn is_transient(error: &fjall::Error, failing: Duration) -> bool {
-    let is_unsaid = matches!(error, fjall::Error::Poisoned | fjall::Error::Locked);
-    is_out_of_descriptors(error) || (is_unsaid && failing < INDEX_RECOVERY_TIMEOUT)
+    let is_unexplained = matches!(error, fjall::Error::Poisoned | fjall::Error::Locked);
+    is_out_of_descriptors(error) || (is_unexplained && failing < INDEX_RECOVERY_TIMEOUT)
 }
 
 /// The next stretch to zero, when less than `zero_ahead_bytes` is. Whoever waits for the first one does not wait long.
 fn zero_step<F>(head: &Option<WriteHead<F>>, ahead: u32) -> Option<Task> {
     let head = head.as_ref()?;
-    let requested = head.end.saturating_add(ahead).min(head.limit);
-    if head.zeroed >= requested {
+    let goal = head.end.saturating_add(ahead).min(head.limit);
+    if head.zeroed >= goal {
         return None;
     }
     let step_max = ZERO_STEP_BYTES_MIN.max(ahead / 4);

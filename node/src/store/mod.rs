@@ -210,13 +210,13 @@ impl<M: RecordMemory> Target<M> {
         let readers = [("read", reader(&read.long)?), ("read-short", reader(&read.short)?)];
         let health = target.view.health();
         let mut threads = target.threads.lock();
-        let fallen = |name| target.panic_handler(name);
-        threads.maintenance = Some(spawn("zero", health, move || maintenance.run(), fallen("zero"))?);
-        threads.appender = Some(spawn("append", health, move || appender.run(), fallen("append"))?);
+        let on_panic = |name| target.panic_handler(name);
+        threads.maintenance = Some(spawn("zero", health, move || maintenance.run(), on_panic("zero"))?);
+        threads.appender = Some(spawn("append", health, move || appender.run(), on_panic("append"))?);
         for (name, reader) in readers {
-            threads.readers.push(spawn(name, health, move || reader.run(), fallen(name))?);
+            threads.readers.push(spawn(name, health, move || reader.run(), on_panic(name))?);
         }
-        threads.compactor = Some(spawn("compact", health, move || compactor.run(), fallen("compact"))?);
+        threads.compactor = Some(spawn("compact", health, move || compactor.run(), on_panic("compact"))?);
         drop(threads);
         Ok(target)
     }
@@ -242,8 +242,8 @@ impl<M: RecordMemory> Target<M> {
     /// Appends a record with the next group commit. The same shard again, if it is durable already, is answered without a copy.
     pub fn store(&self, record: Verified<M>, callback: StoreCallback<M>) {
         self.view.health().requests.fetch_add(1, Ordering::Relaxed);
-        let check_target = self.check_target(record.header().target);
-        if let Some(error) = check_target {
+        let rejection = self.check_target(record.header().target);
+        if let Some(error) = rejection {
             return callback(StoreOutcome { memory: record.into_memory(), result: Err(error) });
         }
         let (job, error) = match self.append.push(AppendJob::Store(record, callback)) {

@@ -50,7 +50,7 @@ pub(super) fn recover<D: Disk>(
     progress: &Progress,
     segments_max: usize,
 ) -> Result<Recovered<D>, OpenError> {
-    let _reported = target_span(superblock.target, &disk.dir()).entered();
+    let _span = target_span(superblock.target, &disk.dir()).entered();
     let dir = disk.index_dir();
     let found = Index::open(&dir, superblock.generation)?;
     // A damaged index is left as it is until the headers of the segments have been read: it may be the disk.
@@ -176,12 +176,12 @@ fn checkpointed_headers<D: Disk>(
     let is_ours = |header: &SegmentHeader| {
         (header.target_generation, header.segment_bytes) == (superblock.generation, superblock.segment_bytes)
     };
-    let read_with_retries =
+    let headers =
         summaries.into_iter().filter_map(|(number, checkpointed)| Some((number, checkpointed.header?)));
-    let is_sure = |(number, header): &(u32, SegmentHeader)| {
+    let is_trusted = |(number, header): &(u32, SegmentHeader)| {
         header.number == *number && is_ours(header) && !recent.contains(number)
     };
-    Ok(read_with_retries.filter(is_sure).collect())
+    Ok(headers.filter(is_trusted).collect())
 }
 
 /// Reads the headers of these segments; an error where so many cannot be read that it is the disk.
@@ -200,8 +200,8 @@ fn read_headers<D: Disk>(
                 Err(error) => unreadable.push((number, error)),
             }
         }
-        let is_going = unreadable.len() > UNREADABLE_SEGMENTS_MAX || unreadable.len() == numbers.len();
-        if is_going && let Some((_, error)) = unreadable.pop() {
+        let is_failing = unreadable.len() > UNREADABLE_SEGMENTS_MAX || unreadable.len() == numbers.len();
+        if is_failing && let Some((_, error)) = unreadable.pop() {
             return Err(error.into());
         }
     }
@@ -237,11 +237,11 @@ fn read_with_retries<D: Disk>(
 fn quarantine<D: Disk>(disk: &D, names: &mut BTreeSet<String>, number: u32) -> io::Result<()> {
     let name = file_name(number);
     let mut new_name = format!("damaged-{name}");
-    for time in 2.. {
+    for suffix in 2.. {
         if !names.contains(&new_name) {
             break;
         }
-        new_name = format!("damaged-{name}-{time}");
+        new_name = format!("damaged-{name}-{suffix}");
     }
     disk.rename(&name, &new_name)?;
     names.insert(new_name);

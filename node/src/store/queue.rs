@@ -155,15 +155,15 @@ mod tests {
     #[test]
     fn background_jobs_yield_but_never_starve() {
         let queue = Queue::new(100);
-        let push = |background: u32, is_sibling_active: u32| {
+        let push = |background: u32, foreground: u32| {
             (0..background).for_each(|job| assert!(queue.push_background(job).is_ok()));
-            (0..is_sibling_active).for_each(|job| assert!(queue.push(1000 + job).is_ok()));
+            (0..foreground).for_each(|job| assert!(queue.push(1000 + job).is_ok()));
         };
         let take = |now: Instant| {
             let mut taken = Vec::new();
             queue.state.lock().take_batch(&mut taken, 32, now, false);
-            let is_sibling_active = taken.iter().filter(|job| **job >= 1000).count();
-            (is_sibling_active, taken.len() - is_sibling_active)
+            let foreground = taken.iter().filter(|job| **job >= 1000).count();
+            (foreground, taken.len() - foreground)
         };
         let hour = Duration::from_secs(3600);
         push(60, 0);
@@ -188,17 +188,17 @@ mod tests {
 
     #[test]
     fn background_jobs_yield_to_sibling_queue() {
-        let is_sibling_active = Arc::new(Queue::new(100));
-        let queue = Queue::sibling(&is_sibling_active);
+        let sibling = Arc::new(Queue::new(100));
+        let queue = Queue::sibling(&sibling);
         assert!((0..20).all(|job| queue.push_background(job).is_ok()));
         let take = || {
             let mut taken = Vec::new();
             assert!(queue.take(&mut taken, 32));
             taken.len()
         };
-        assert!(is_sibling_active.push(20).is_ok());
+        assert!(sibling.push(20).is_ok());
         assert_eq!(take(), 3, "one in eight");
-        assert_eq!(is_sibling_active.drain().len(), 1);
+        assert_eq!(sibling.drain().len(), 1);
         assert_eq!(take(), BACKGROUND_BATCH_MAX);
     }
 

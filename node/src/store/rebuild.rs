@@ -62,14 +62,14 @@ impl RebuildLimiter {
 }
 
 fn is_transient(error: &OpenError) -> bool {
-    let of_disk = match error {
+    let io_error = match error {
         OpenError::Disk(error) | OpenError::Index(fjall::Error::Io(error)) => Some(error),
         OpenError::Index(fjall::Error::Storage(error)) => {
             std::error::Error::source(error).and_then(|source| source.downcast_ref::<io::Error>())
         }
         _ => None,
     };
-    let is_full = of_disk
+    let is_full = io_error
         .is_some_and(|error| matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded));
     is_full || is_out_of_descriptors(error)
 }

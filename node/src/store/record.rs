@@ -220,8 +220,8 @@ pub fn write_tombstones(entries: &[Tombstone]) -> AlignedBuffer {
     head.extend_from_slice(&crc64(&body).to_le_bytes());
     head.extend_from_slice(&[0; 24]);
     head.extend_from_slice(&crc64(&head).to_le_bytes());
-    for (place, byte) in block.iter_mut().skip(HEADER.start).zip(head.into_iter().chain(body)) {
-        *place = byte;
+    for (dest, byte) in block.iter_mut().skip(HEADER.start).zip(head.into_iter().chain(body)) {
+        *dest = byte;
     }
     block
 }

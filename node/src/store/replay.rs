@@ -95,7 +95,7 @@ impl<'a, D: Disk> Replay<'a, D> {
             index = index.recreate()?;
             (checkpoint, summaries, from) = (None, BTreeMap::new(), Position::default());
         }
-        let mut unnoted = BTreeSet::new();
+        let mut unsummarised = BTreeSet::new();
         for (number, segment) in &mut segments {
             let order = segment.header.order;
             // A count of another life of the segment says nothing about this one.
@@ -107,61 +107,61 @@ impl<'a, D: Disk> Replay<'a, D> {
                     segment.tombstoned_generations.extend(summary.tombstoned_generations);
                 }
                 None => {
-                    unnoted.insert(*number);
+                    unsummarised.insert(*number);
                 }
             }
         }
-        let lives_below = checkpoint.and_then(|checkpoint| checkpoint.generations_below);
+        let generations_below = checkpoint.and_then(|checkpoint| checkpoint.generations_below);
         let mut state = State::new(segments, from.next_sequence);
-        (state.dirty, state.checkpoints_headers) = (unnoted, lives_below.is_some());
+        (state.dirty, state.checkpoints_headers) = (unsummarised, generations_below.is_some());
         let gap = checkpoint.and_then(|checkpoint| checkpoint.gap);
         (state.gap, state.checkpointed_gap) = (gap, gap);
         // Orders may have been given to lives that never began, on a full disk. The next start would take one that is given again for a life that
         // the checkpoint knows.
-        state.next_order = state.next_order.max(lives_below.unwrap_or(0));
+        state.next_order = state.next_order.max(generations_below.unwrap_or(0));
         Ok(Self { disk, engine: disk.engine()?, index, state, from, torn: Vec::new(), progress })
     }
 
     /// Replays everything after the checkpoint, and what it says that the index lacks, in the order in which it was written. Where that is more than so many
     /// segments, the index lacks them for now: only the end of the log is looked for, and what was written since a checkpoint that says so is replayed.
     pub(super) fn run(&mut self, segments_max: usize) -> Result<Option<LogEnd>, OpenError> {
-        let mut lives: Vec<SegmentHeader> =
+        let mut headers: Vec<SegmentHeader> =
             self.state.segments.values().map(|segment| segment.header).collect();
-        lives.sort_unstable_by_key(|header| header.order);
+        headers.sort_unstable_by_key(|header| header.order);
         self.state.checkpointed_order = self.from.order;
         // A segment may be made ahead and hold nothing: the one that can be torn is the last that does hold something, or the one
         // that was appended to at the checkpoint.
-        let first = lives.iter().position(|header| header.order == self.from.order).unwrap_or(0);
+        let first = headers.iter().position(|header| header.order == self.from.order).unwrap_or(0);
         let mut last = first;
-        for (position, header) in lives.iter().enumerate().skip(first + 1).rev() {
+        for (position, header) in headers.iter().enumerate().skip(first + 1).rev() {
             if self.holds_records(header)? {
                 last = position;
                 break;
             }
         }
-        let floor = lives.iter().map(|header| header.min_sequence).max().unwrap_or(0);
-        self.state.next_sequence = self.state.next_sequence.max(floor);
+        let min_sequence = headers.iter().map(|header| header.min_sequence).max().unwrap_or(0);
+        self.state.next_sequence = self.state.next_sequence.max(min_sequence);
         let gap = self.state.gap;
         let is_in_gap = |order: u64| gap.is_some_and(|gap| gap.contains(order));
-        lives.truncate(last + 1);
+        headers.truncate(last + 1);
         // The segment that was appended to at the checkpoint is lost, and nothing was written since: the log ends with the one before it. Without an end the
         // next checkpoint would stand before all segments, and the start after it would count nothing in them: they would be written over.
-        let before = lives.last().copied().filter(|header| header.order < self.from.order);
-        lives.retain(|header| header.order >= self.from.order || is_in_gap(header.order));
-        let is_deferred = lives.len() > segments_max;
-        self.progress.begin(lives.len());
+        let before = headers.last().copied().filter(|header| header.order < self.from.order);
+        headers.retain(|header| header.order >= self.from.order || is_in_gap(header.order));
+        let is_deferred = headers.len() > segments_max;
+        self.progress.begin(headers.len());
         if is_deferred && gap.is_none() {
-            return self.defer_to_backfill(lives.last());
+            return self.defer_to_backfill(headers.last());
         }
         let mut end = None;
-        for (left, header) in (0..lives.len()).rev().zip(lives) {
+        for (remaining, header) in (0..headers.len()).rev().zip(headers) {
             let part = match is_in_gap(header.order) {
                 true if !is_deferred => ReplayRange::Gap,
                 true if header.order < self.from.order => continue,
                 _ if header.order == self.from.order => ReplayRange::Log(self.from.offset),
                 _ => ReplayRange::Log(FIRST_RECORD),
             };
-            let offset = self.replay_segment(&header, part, left == 0 && before.is_none())?;
+            let offset = self.replay_segment(&header, part, remaining == 0 && before.is_none())?;
             if part == ReplayRange::Gap {
                 self.state.gap = self.state.gap.and_then(|gap| gap.after(header.order));
             }
@@ -227,11 +227,11 @@ impl<'a, D: Disk> Replay<'a, D> {
             }
         }
         self.progress.segment_read();
-        let ends_unread = scan.is_tail_unreadable();
+        let is_tail_unreadable = scan.is_tail_unreadable();
         if may_be_torn {
             let last_group = from.max(end.saturating_sub(LAST_GROUP_BYTES));
             rewrite(&mut engine, &file, last_group, end)?;
-            if ends_unread {
+            if is_tail_unreadable {
                 tracing::warn!(
                     segment = header.number,
                     end,
@@ -295,7 +295,7 @@ mod tests {
         };
         let segments = BTreeMap::from([(0, Segment::new(header))]);
         let progress = Progress::default();
-        let replay_record = Replay::<FaultyDisk>::new(&disk, index, segments, &progress).unwrap();
-        assert_eq!(replay_record.state.next_order, 9);
+        let replay = Replay::<FaultyDisk>::new(&disk, index, segments, &progress).unwrap();
+        assert_eq!(replay.state.next_order, 9);
     }
 }

@@ -165,10 +165,10 @@ impl<'a, E: Engine> SegmentScanner<'a, E> {
     fn bytes(&mut self, offset: u32, bytes: u32) -> Option<&[u8]> {
         let inside = offset >= self.window_start && offset + bytes <= self.window_start + self.window_bytes;
         if !inside {
-            let requested = if self.verify_payloads { self.window.len() as u32 } else { WINDOW_BYTES };
+            let read_bytes = if self.verify_payloads { self.window.len() as u32 } else { WINDOW_BYTES };
             let max_bytes = (self.end - offset) / BLOCK * BLOCK;
-            let requested = requested.max(bytes).min(max_bytes);
-            self.load(offset, requested).or_else(|| self.load(offset, bytes))?;
+            let read_bytes = read_bytes.max(bytes).min(max_bytes);
+            self.load(offset, read_bytes).or_else(|| self.load(offset, bytes))?;
         }
         let start = (offset - self.window_start) as usize;
         self.window.get(start..start + bytes as usize)

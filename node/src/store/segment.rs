@@ -97,8 +97,8 @@ impl SegmentHeader {
     /// Writes both copies, each flushed before the next: after a crash one of them, old or new, is whole.
     pub(super) fn write<E: Engine>(&self, engine: &mut E, file: &E::File) -> io::Result<()> {
         let mut block = AlignedBuffer::zeroed(BLOCK_BYTES);
-        for (place, byte) in block.iter_mut().zip(self.to_bytes()) {
-            *place = byte;
+        for (dest, byte) in block.iter_mut().zip(self.to_bytes()) {
+            *dest = byte;
         }
         for copy in 0..2 {
             engine.write(file, copy * BLOCK_BYTES as u64, &[&block])?;
@@ -118,8 +118,9 @@ impl SegmentHeader {
             .collect();
         engine.read(&mut reads);
         let newest = |copies: &mut [Read<'_, E::File>]| {
-            let whole = copies.iter().filter(|copy| copy.result.is_ok());
-            let good = whole.filter_map(|copy| Self::from_bytes(copy.into)).max_by_key(|header| header.order);
+            let readable = copies.iter().filter(|copy| copy.result.is_ok());
+            let good =
+                readable.filter_map(|copy| Self::from_bytes(copy.into)).max_by_key(|header| header.order);
             let failed =
                 copies.iter_mut().filter_map(|copy| std::mem::replace(&mut copy.result, Ok(())).err());
             match failed.filter(|error| error.kind() != ErrorKind::UnexpectedEof).last() {

@@ -97,9 +97,9 @@ impl<D: Disk> Shared<D> {
         let segment_bytes = u64::from(self.space.segment_bytes);
         let index_bytes = self.index.disk_bytes();
         // Nothing is known of one that is closed.
-        let is_rebuilt = index_bytes == 0 || self.index.is_broken() || self.index.is_partial();
+        let is_incomplete = index_bytes == 0 || self.index.is_broken() || self.index.is_partial();
         let mut state = self.space.lock();
-        if !is_rebuilt {
+        if !is_incomplete {
             state.full_index_bytes = Some(index_bytes);
         }
         // Segments in its place would leave no room for its rows, without which nothing can be deleted.
@@ -123,8 +123,8 @@ impl<D: Disk> Shared<D> {
 
     /// Whether something may be written to the index: it would not get over an error.
     pub(super) fn has_space_for_index(&self) -> bool {
-        let space = u64::from(self.space.segment_bytes) / 4;
-        self.disk.free_bytes().is_ok_and(|free| free >= space)
+        let needed = u64::from(self.space.segment_bytes) / 4;
+        self.disk.free_bytes().is_ok_and(|free| free >= needed)
     }
 
     /// What an index that cannot be read means: whoever asked may come back, when it can be read again or is rebuilt.
@@ -217,7 +217,7 @@ pub(super) fn spawn(
 ) -> Result<std::thread::JoinHandle<()>, OpenError> {
     let (target, span) = (health.target, target_span(health.target, &health.dir));
     let run = move || {
-        let _reported = span.entered();
+        let _span = span.entered();
         // What the thread shares is behind locks that are free again, and the target is taken out of service.
         if let Err(panic) = catch_unwind(AssertUnwindSafe(run)) {
             let literal = panic.downcast_ref::<&str>().copied();

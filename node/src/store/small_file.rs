@@ -10,8 +10,8 @@ pub(super) fn replace<D: Disk>(disk: &D, name: &str, temp_name: &str, bytes: &[u
     }
     let file = disk.create(temp_name)?;
     let mut blocks = AlignedBuffer::zeroed(bytes.len().next_multiple_of(BLOCK_BYTES));
-    for (place, byte) in blocks.iter_mut().zip(bytes) {
-        *place = *byte;
+    for (dest, byte) in blocks.iter_mut().zip(bytes) {
+        *dest = *byte;
     }
     let mut engine = disk.engine()?;
     engine.write(&file, 0, &[&*blocks])?;

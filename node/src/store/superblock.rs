@@ -164,7 +164,7 @@ pub(super) fn open<D: Disk>(
 fn read<D: Disk>(disk: &D, file: &D::File) -> Result<Option<Superblock>, OpenError> {
     let mut engine = disk.engine()?;
     let mut block = AlignedBuffer::zeroed(BLOCK_BYTES);
-    let mut unread = None;
+    let mut read_error = None;
     for copy in 0..COPIES {
         match read_one(&mut engine, file, (copy * BLOCK_BYTES) as u64, &mut block) {
             Ok(()) => {
@@ -175,9 +175,9 @@ fn read<D: Disk>(disk: &D, file: &D::File) -> Result<Option<Superblock>, OpenErr
             Err(error) if error.kind() == ErrorKind::UnexpectedEof => {}
             Err(error) => {
                 tracing::warn!(copy, %error, "failed to read one copy of the superblock");
-                unread = Some(error);
+                read_error = Some(error);
             }
         }
     }
-    unread.map_or(Ok(None), |error| Err(error.into()))
+    read_error.map_or(Ok(None), |error| Err(error.into()))
 }

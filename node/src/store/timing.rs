@@ -26,16 +26,16 @@ fn now_ms() -> u64 {
 impl OpTimer {
     pub(super) fn run<T>(&self, work: impl FnOnce() -> T) -> T {
         let now = now_ms();
-        let begins =
+        let try_claim =
             |since: &&AtomicU64| since.compare_exchange(0, now, Ordering::Relaxed, Ordering::Relaxed).is_ok();
-        let place = self.since.iter().find(begins);
+        let slot = self.since.iter().find(try_claim);
         let started = Instant::now();
-        let done = work();
+        let result = work();
         self.times.record(started.elapsed());
-        if let Some(since) = place {
+        if let Some(since) = slot {
             since.store(0, Ordering::Relaxed);
         }
-        done
+        result
     }
 
     pub(super) fn times(&self) -> HistogramSnapshot {

@@ -31,9 +31,9 @@ pub fn after_rebuild<T>(
     mut operation: impl FnMut() -> Result<T, ShardError>,
 ) -> Result<T, ShardError> {
     retry_while_busy(|| {
-        let is_whole = || target.is_poisoned() || target.rebuild_progress().is_none();
-        let response = if is_whole() { operation() } else { Err(ShardError::Overloaded) };
-        if is_whole() { response } else { Err(ShardError::Overloaded) }
+        let is_complete = || target.is_poisoned() || target.rebuild_progress().is_none();
+        let response = if is_complete() { operation() } else { Err(ShardError::Overloaded) };
+        if is_complete() { response } else { Err(ShardError::Overloaded) }
     })
 }
 

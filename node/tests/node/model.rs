@@ -51,7 +51,7 @@ enum ShardState {
 }
 
 struct Model {
-    bench: Fixture,
+    fixture: Fixture,
     target: Option<TestTarget>,
     shards: BTreeMap<u64, ShardState>,
     old_index: Option<PathBuf>,
@@ -71,16 +71,16 @@ fn bytes_of(number: u64) -> usize {
 
 impl Model {
     fn new(level: Level, foreground_segments: usize) -> Self {
-        let bench = Fixture::new();
-        let target = create(bench.disk.clone(), settings(SEGMENT, SEGMENTS)).unwrap();
+        let fixture = Fixture::new();
+        let target = create(fixture.disk.clone(), settings(SEGMENT, SEGMENTS)).unwrap();
         target.set_level(level);
         let shards = (0..NUMBERS).map(|number| (number, ShardState::Absent)).collect();
-        Self { bench, target: Some(target), shards, old_index: None, copies: 0, level, foreground_segments }
+        Self { fixture, target: Some(target), shards, old_index: None, copies: 0, level, foreground_segments }
     }
 
     fn opened(&self) -> Option<TestTarget> {
         let target =
-            open_early(self.bench.disk.clone(), settings(SEGMENT, SEGMENTS), self.foreground_segments)
+            open_early(self.fixture.disk.clone(), settings(SEGMENT, SEGMENTS), self.foreground_segments)
                 .unwrap();
         target.set_level(self.level);
         Some(target)
@@ -122,7 +122,7 @@ impl Model {
                 if *index {
                     self.save_index_copy();
                 } else {
-                    std::fs::remove_dir_all(self.bench.index_dir()).unwrap();
+                    std::fs::remove_dir_all(self.fixture.index_dir()).unwrap();
                 }
                 self.target = self.opened();
             }
@@ -133,7 +133,7 @@ impl Model {
 
     fn flip(&mut self, file: usize, at: u64, is_open: bool) {
         self.target = None;
-        let dir = self.bench.index_dir();
+        let dir = self.fixture.index_dir();
         // An error: it was damaged before, and nobody has noticed yet.
         let _ = flush(&dir, &["rows", "meta"]);
         let before = if is_open { self.opened() } else { None };
@@ -145,13 +145,13 @@ impl Model {
 
     fn save_index_copy(&mut self) {
         self.copies += 1;
-        let copy = self.bench.dir.path().join(format!("copy-{}", self.copies));
-        copy_dir(&self.bench.index_dir(), &copy);
+        let copy = self.fixture.dir.path().join(format!("copy-{}", self.copies));
+        copy_dir(&self.fixture.index_dir(), &copy);
         self.old_index = Some(copy);
     }
 
     fn power_cut(&mut self, in_flight: &[u64], seed: u64, stale_index: bool) {
-        self.bench
+        self.fixture
             .disk
             .set_faults(Faults { flush_delay: Duration::from_micros(seed % 3 * 300), ..Faults::default() });
         let started = self.start(in_flight);
@@ -166,7 +166,7 @@ impl Model {
             };
         }
         let old_index = self.old_index.clone().filter(|_| stale_index);
-        self.bench.cut_power(seed, old_index.as_deref());
+        self.fixture.cut_power(seed, old_index.as_deref());
         self.target = None;
         self.target = self.opened();
     }

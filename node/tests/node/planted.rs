@@ -12,11 +12,11 @@ const LOST: &str = "acknowledged, and lost: ";
 #[test]
 #[ignore = "started by the next one"]
 fn a_power_cut_with_the_bug_of_this_process() {
-    let (bench, settings) = (Fixture::new(), settings(256 << 10, 16));
-    let target = create(bench.disk.clone(), settings).unwrap();
+    let (fixture, settings) = (Fixture::new(), settings(256 << 10, 16));
+    let target = create(fixture.disk.clone(), settings).unwrap();
     let stored: Vec<u64> = (0..SHARDS).filter(|number| store(&target, *number, BYTES) == Ok(())).collect();
     assert_eq!(stored.len() as u64, SHARDS);
-    let disk = bench.disk.after_power_cut(0, &bench.dir.path().join("index-after"));
+    let disk = fixture.disk.after_power_cut(0, &fixture.dir.path().join("index-after"));
     drop(target);
     plant(None);
     let target = open(disk, settings).unwrap();

@@ -20,14 +20,14 @@ pub const NODE: NodeId = NodeId(3);
 /// A payload that says whose it is: seeded bytes.
 pub fn payload(number: u64, bytes: usize) -> Vec<u8> {
     let mut state = number.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
-    let mut made = vec![0; bytes];
-    for eight in made.chunks_mut(8) {
+    let mut buffer = vec![0; bytes];
+    for eight in buffer.chunks_mut(8) {
         state ^= state << 13;
         state ^= state >> 7;
         state ^= state << 17;
         eight.copy_from_slice(&state.to_le_bytes()[..eight.len()]);
     }
-    made
+    buffer
 }
 
 pub fn header_for(number: u64, payload: &[u8], target: TargetId) -> ShardHeader {
@@ -91,15 +91,15 @@ pub fn wait<T>(receiver: &Receiver<T>) -> T {
 }
 
 pub fn start_store(target: &TestTarget, number: u64, bytes: usize) -> Receiver<Result<(), ShardError>> {
-    let (response, responded) = channel();
+    let (sender, receiver) = channel();
     let (record, _) = record(number, bytes);
     target.store(
         record,
         Box::new(move |outcome| {
-            let _ = response.send(outcome.result.map(drop));
+            let _ = sender.send(outcome.result.map(drop));
         }),
     );
-    responded
+    receiver
 }
 
 pub fn store(target: &TestTarget, number: u64, bytes: usize) -> Result<(), ShardError> {
@@ -112,14 +112,14 @@ pub fn fetch_range(
     offset: u32,
     bytes: u32,
 ) -> Result<Vec<u8>, ShardError> {
-    let (response, responded) = channel();
+    let (sender, receiver) = channel();
     let memory = AlignedBuffer::zeroed(fetch_buffer_bytes(bytes as usize));
     let done = move |result: Result<Fetched<AlignedBuffer>, (AlignedBuffer, ShardError)>| {
         let bytes = result.map(|fetched| fetched.memory[fetched.range].to_vec()).map_err(|(_, error)| error);
-        drop(response.send(bytes));
+        drop(sender.send(bytes));
     };
     target.fetch(FetchRange { key, offset, bytes }, memory, Box::new(done));
-    wait(&responded)
+    wait(&receiver)
 }
 
 /// Fetches a whole shard and compares it.
@@ -134,25 +134,25 @@ pub fn verify(target: &TestTarget, number: u64, bytes: usize) -> Result<(), Shar
 }
 
 pub fn start_verify(target: &TestTarget, number: u64, bytes: usize) -> Receiver<Result<(), ShardError>> {
-    let (response, responded) = channel();
+    let (sender, receiver) = channel();
     target.verify(
         key(number, bytes),
         Box::new(move |result| {
-            let _ = response.send(result);
+            let _ = sender.send(result);
         }),
     );
-    responded
+    receiver
 }
 
 pub fn delete(target: &TestTarget, keys: Vec<ShardKey>) -> Result<(), ShardError> {
-    let (response, responded) = channel();
+    let (sender, receiver) = channel();
     target.delete(
         keys,
         Box::new(move |result| {
-            let _ = response.send(result.map(drop));
+            let _ = sender.send(result.map(drop));
         }),
     );
-    wait(&responded)
+    wait(&receiver)
 }
 
 /// An empty disk in memory, with a folder of its own for the index.

@@ -140,8 +140,8 @@ impl EventTargets {
     pub fn new(config: &EventsConfig) -> Result<Self, EventsConfigError> {
         let mut targets = BTreeMap::new();
         for (name, target) in &config.targets {
-            let is_name = |next: char| next.is_ascii_alphanumeric() || "-_".contains(next);
-            if name.is_empty() || name.len() > NAME_MAX || !name.chars().all(is_name) {
+            let is_name_char = |next: char| next.is_ascii_alphanumeric() || "-_".contains(next);
+            if name.is_empty() || name.len() > NAME_MAX || !name.chars().all(is_name_char) {
                 return Err(EventsConfigError::Name(name.clone()));
             }
             let sender = match target.clone() {

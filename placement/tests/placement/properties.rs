@@ -148,7 +148,11 @@ fn plans_and_rebalances_a_thousand_targets() {
     assert!(off < 0.1, "{off}");
     let minimum: usize = loads(&map, &rows).values().skip(500).take(10).sum();
     map.nodes.get_mut(&NodeId(50)).expect("there").state = NodeState::Out;
-    assert_near(moved(&rows, &map, "a node of a hundred leaves").1, minimum, "a node of a hundred leaves");
+    assert_near(
+        rebalance_and_check(&rows, &map, "a node of a hundred leaves").1,
+        minimum,
+        "a node of a hundred leaves",
+    );
 }
 
 #[test]
@@ -182,7 +186,11 @@ fn every_target_shares_rows_with_nearly_every_other() {
 }
 
 /// Moves a table to a map, checks that it is as good as a new plan, and returns the slots moved.
-fn moved(old: &[PlacementGroup], map: &ClusterMap, label: &str) -> (Vec<PlacementGroup>, usize) {
+fn rebalance_and_check(
+    old: &[PlacementGroup],
+    map: &ClusterMap,
+    label: &str,
+) -> (Vec<PlacementGroup>, usize) {
     let new = rebalance(old, map);
     for (row, fresh) in new.iter().zip(plan(map, old.len())) {
         let (nodes, fresh_nodes) =
@@ -220,7 +228,7 @@ fn removing_a_target_moves_few_other_slots() {
         let minimum = loads(&map, &rows)[&removed];
         map.targets.get_mut(&removed).expect("there").state = TargetState::Poisoned;
         let label = format!("{targets_of_nodes:?} in {racks} racks less one target");
-        let (new, moves) = moved(&rows, &map, &label);
+        let (new, moves) = rebalance_and_check(&rows, &map, &label);
         assert_near(moves, minimum, &label);
         assert_eq!(loads(&map, &new)[&removed], 0, "{label}");
     }
@@ -241,7 +249,7 @@ fn removing_a_node_moves_few_other_slots() {
             .sum();
         map.nodes.get_mut(&removed).expect("there").state = NodeState::Out;
         let label = format!("{targets_of_nodes:?} in {racks} racks less one node");
-        let (_, moves) = moved(&rows, &map, &label);
+        let (_, moves) = rebalance_and_check(&rows, &map, &label);
         assert_near(moves, minimum, &label);
     }
 }
@@ -263,7 +271,7 @@ fn adding_a_node_moves_little_beyond_its_share() {
         let (node, per_node) = (targets_of_nodes.len() as u32, targets_of_nodes[0]);
         add_node(&mut map, node, &format!("rack{}", node % racks), per_node);
         let label = format!("{targets_of_nodes:?} in {racks} racks and one node more");
-        let (new, moves) = moved(&rows, &map, &label);
+        let (new, moves) = rebalance_and_check(&rows, &map, &label);
         let share: usize = loads(&map, &new)
             .iter()
             .filter(|(target, _)| map.node_of(**target) == Some(NodeId(node)))
@@ -288,7 +296,7 @@ fn growth_to_twenty_nodes_stays_spread_and_balanced() {
     let mut rows = plan(&map, 1024);
     for node in 1..20 {
         add_node(&mut map, node, &format!("rack{node}"), 14);
-        rows = moved(&rows, &map, &format!("{} nodes", node + 1)).0;
+        rows = rebalance_and_check(&rows, &map, &format!("{} nodes", node + 1)).0;
         // Repair is done: every slot is whole.
         rows.iter_mut().flat_map(|row| &mut row.slots).for_each(|slot| slot.sources.clear());
     }
@@ -355,10 +363,10 @@ fn the_default_number_of_groups_is_a_bounded_power_of_two() {
     for (targets, groups) in [(0, 64), (1, 64), (14, 128), (100, 1024), (1000, 8192), (usize::MAX, 8192)] {
         assert_eq!(default_group_count(targets), groups, "{targets} targets");
     }
-    let requested =
+    let recommended =
         |level| [14, 1000, 1200, 2400, usize::MAX].map(|targets| recommended_group_count(targets, level));
-    assert_eq!(requested(Level(2)), [128, 8192, 16_384, 16_384, 16_384]);
-    assert_eq!(requested(Level(3)), [128, 8192, 16_384, 17_408, 131_072]);
+    assert_eq!(recommended(Level(2)), [128, 8192, 16_384, 16_384, 16_384]);
+    assert_eq!(recommended(Level(3)), [128, 8192, 16_384, 17_408, 131_072]);
 }
 
 /// One number for all targets and sources of a table.
@@ -442,11 +450,11 @@ fn substitutes(
         ShardIndex::all().filter(|index| !absent.contains(index)).map(|index| row.slot(index).target);
     let others: Vec<TargetId> = staying.chain(avoid.iter().copied()).collect();
     let own: Vec<TargetId> = absent.iter().map(|index| row.slot(*index).target).collect();
-    let but = |rejected: &[&[TargetId]]| {
+    let excluding = |rejected: &[&[TargetId]]| {
         let space = |target| u64::from(!rejected.iter().any(|rejected| rejected.contains(&target)));
         map.substitutes(&others, absent, space, seed)
     };
-    but(&[avoid, &own]).or_else(|| but(&[avoid]))
+    excluding(&[avoid, &own]).or_else(|| excluding(&[avoid]))
 }
 
 #[test]

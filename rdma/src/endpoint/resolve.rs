@@ -156,8 +156,9 @@ fn start_lookup<F: Future<Output = LookupResult> + Send + 'static>(
     let known = names.get(name);
     let last = known.map(|known| known.last.clone()).unwrap_or_default();
     // One whose runtime has ended tells nothing any more.
-    let runs = |known: &&CacheEntry| known.running.borrow().is_none() && known.running.has_changed().is_ok();
-    if let Some(known) = known.filter(runs) {
+    let is_running =
+        |known: &&CacheEntry| known.running.borrow().is_none() && known.running.has_changed().is_ok();
+    if let Some(known) = known.filter(is_running) {
         return (known.running.clone(), last);
     }
     let (sender, running) = watch::channel(None);

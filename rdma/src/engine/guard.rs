@@ -94,8 +94,8 @@ mod tests {
         };
         assert!(revoke() && revoke());
         assert_eq!(calls.load(Ordering::Relaxed), 0, "the device has not said so yet");
-        let rejected: OnRevoked = device.lock().take().unwrap();
-        rejected();
+        let confirm: OnRevoked = device.lock().take().unwrap();
+        confirm();
         assert_eq!(calls.load(Ordering::Relaxed), 2);
         assert!(!revoke(), "it is not told again");
         assert_eq!(calls.load(Ordering::Relaxed), 3);

@@ -37,9 +37,9 @@ impl UnauthenticatedPeers {
     pub fn admit(self: &Arc<Self>) -> UnauthenticatedPeer {
         let mut state = self.state.lock();
         if state.peers.len() >= self.limit
-            && let Some((_, longest)) = state.peers.pop_first()
+            && let Some((_, oldest)) = state.peers.pop_first()
         {
-            longest.notify_one();
+            oldest.notify_one();
         }
         let evicted = Arc::<Notify>::default();
         let number = state.add(evicted.clone()).into();

@@ -92,8 +92,8 @@ unsafe impl Sync for AdoptedMemory {}
 
 impl AdoptedMemory {
     pub(super) fn new(pool: Arc<PagePool>, memory: impl HostMemory) -> Arc<Self> {
-        let place = (memory.start(), memory.bytes(), memory.is_writable());
-        Self::from_parts(pool, place, None, Box::new(memory))
+        let range = (memory.start(), memory.bytes(), memory.is_writable());
+        Self::from_parts(pool, range, None, Box::new(memory))
     }
 
     /// The same of memory of a device, for grants alone.
@@ -104,8 +104,8 @@ impl AdoptedMemory {
         owner: Box<dyn Any + Send + Sync>,
     ) -> Arc<Self> {
         let start = NonNull::new(std::ptr::without_provenance_mut(address as usize));
-        let place = (start.unwrap_or(NonNull::dangling()), bytes, is_writable);
-        Self::from_parts(pool, place, Some(dma_buf), owner)
+        let range = (start.unwrap_or(NonNull::dangling()), bytes, is_writable);
+        Self::from_parts(pool, range, Some(dma_buf), owner)
     }
 
     fn from_parts(

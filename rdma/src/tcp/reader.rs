@@ -237,14 +237,14 @@ impl<'a> Reader<'a> {
         sends.complete_through(before).map_err(StopReason::RejectedByPeer)?;
         let front = {
             let mut state = sends.lock();
-            let responded = state.pending.pop_front_if(|front| {
+            let matched = state.pending.pop_front_if(|front| {
                 let Operation::Read { from, .. } = &front.operation else { return false };
                 front.sequence == sequence && from.bytes == bytes
             });
-            if responded.is_none() && state.failed {
+            if matched.is_none() && state.failed {
                 return Err(StopReason::LocalFailure);
             }
-            responded
+            matched
         };
         let mut front = front.ok_or_else(violation)?;
         if let Operation::Read { into, .. } = &mut front.operation {

@@ -221,10 +221,10 @@ impl Cm {
     }
 
     fn set_option(&self, option: c_int, mut value: u8, name: &str) {
-        let place = (&raw mut value).cast();
+        let pointer = (&raw mut value).cast();
         // SAFETY: a live id and one byte that is copied.
         let set =
-            unsafe { rdma_set_option(self.id.as_ptr(), OPTION_LEVEL_ID, option, place, size_of::<u8>()) };
+            unsafe { rdma_set_option(self.id.as_ptr(), OPTION_LEVEL_ID, option, pointer, size_of::<u8>()) };
         if let Err(error) = check(set) {
             tracing::debug!(%error, "failed to set the {name} of a connection");
         }

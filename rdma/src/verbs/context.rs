@@ -29,8 +29,8 @@ pub(super) fn claim() -> io::Result<()> {
 
 /// Whether this process is, or may become, the user; else the reason, in one line.
 pub(super) fn check_not_forked() -> Result<(), &'static str> {
-    let user = OWNER_PID.load(Ordering::Relaxed);
-    if user == 0 || user == std::process::id() { Ok(()) } else { Err(FORKED_MESSAGE) }
+    let owner = OWNER_PID.load(Ordering::Relaxed);
+    if owner == 0 || owner == std::process::id() { Ok(()) } else { Err(FORKED_MESSAGE) }
 }
 
 /// An opened device. Whoever has it sees to it that the device stays open.

@@ -147,13 +147,13 @@ impl Device {
             // SAFETY: the pool's mapping outlives the region: `pool` is dropped after `region`.
             unsafe { Region::register_pool(&domain, memory, bytes, ADDRESS_BASE, access) }
         };
-        let is_card = !is_software;
+        let is_hardware = !is_software;
         #[cfg(test)]
-        let is_card = is_card || EMULATE_HARDWARE.load(std::sync::atomic::Ordering::Relaxed);
+        let is_hardware = is_hardware || EMULATE_HARDWARE.load(std::sync::atomic::Ordering::Relaxed);
         let with_windows = if has_windows { probe_memory_windows(&domain, register) } else { None };
         let (grant_method, region) = match with_windows {
             None => (GrantMethod::Region, register(Access::Local)?),
-            Some(region) if is_card => (GrantMethod::Window, region),
+            Some(region) if is_hardware => (GrantMethod::Window, region),
             Some(region) => (GrantMethod::WindowOnRegion, region),
         };
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
@@ -179,20 +179,21 @@ impl Device {
 
     /// Room for the completions of one more connection, at the core that has the least to do.
     pub(super) fn reserve(&self, completions: u32) -> io::Result<CqReservation> {
-        let mut cores = self.pollers.lock();
-        let idlest = cores.iter().map(|core| (core.reserved(), core)).min_by_key(|(reserved, _)| *reserved);
-        let core = match idlest {
-            Some((reserved, core)) if reserved == 0 || cores.len() >= self.pollers_max => core.clone(),
+        let mut pollers = self.pollers.lock();
+        let idlest =
+            pollers.iter().map(|poller| (poller.reserved(), poller)).min_by_key(|(reserved, _)| *reserved);
+        let poller = match idlest {
+            Some((reserved, poller)) if reserved == 0 || pollers.len() >= self.pollers_max => poller.clone(),
             _ => {
-                let vector = cores.len() as u32 % self.context.vectors();
+                let vector = pollers.len() as u32 % self.context.vectors();
                 let (links, node) = (self.links.clone(), self.numa_node);
-                let core =
+                let poller =
                     Poller::create(&self.context, node, vector, self.completions_max, links, self.spin)?;
-                cores.push(core.clone());
-                core
+                pollers.push(poller.clone());
+                poller
             }
         };
-        core.reserve(completions)
+        poller.reserve(completions)
     }
 
     /// The pool, for a connection over this device.

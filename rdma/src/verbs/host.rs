@@ -30,9 +30,9 @@ impl Device {
     /// The registration of such memory here, made when there is none yet.
     pub(super) fn host_registration(&self, host: &AdoptedMemory) -> io::Result<Arc<HostRegistration>> {
         let mut registered = host.registered.lock();
-        let mut made =
+        let mut registrations =
             registered.entries.iter().filter_map(|each| each.clone().downcast::<HostRegistration>().ok());
-        if let Some(found) = made.find(|each| each.0.belongs_to(&self.domain)) {
+        if let Some(found) = registrations.find(|each| each.0.belongs_to(&self.domain)) {
             return Ok(found);
         }
         if registered.last_failure.is_some_and(|at| at.elapsed() < RETRY_DELAY) {
@@ -61,7 +61,8 @@ impl Device {
     /// The local key of memory that was prepared.
     pub(super) fn host_key(&self, host: &AdoptedMemory) -> Option<u32> {
         let registered = host.registered.lock();
-        let mut made = registered.entries.iter().filter_map(|each| each.downcast_ref::<HostRegistration>());
-        made.find(|each| each.0.belongs_to(&self.domain)).map(|each| each.0.local_key())
+        let mut registrations =
+            registered.entries.iter().filter_map(|each| each.downcast_ref::<HostRegistration>());
+        registrations.find(|each| each.0.belongs_to(&self.domain)).map(|each| each.0.local_key())
     }
 }

@@ -98,17 +98,17 @@ impl DeviceQueuePair {
     /// Made for a connection of this id. The id must be destroyed later than it.
     pub(super) fn create(device: &Device, id: &CmId, reservation: &CqReservation) -> io::Result<Self> {
         // SAFETY: a plain structure of numbers and pointers; zero is a valid value of each.
-        let mut requested = unsafe { zeroed::<ibv_qp_init_attr>() };
-        requested.send_cq = reservation.queue.queue.as_ptr();
-        requested.recv_cq = requested.send_cq;
-        requested.cap.max_send_wr = (DATA_REQUESTS + CONTROL_REQUESTS) as u32;
-        requested.cap.max_recv_wr = RECEIVE_SLOTS as u32;
-        requested.cap.max_send_sge = 1;
-        requested.cap.max_recv_sge = 1;
-        requested.cap.max_inline_data = INLINE_BYTES as u32;
-        requested.qp_type = ibv_qp_type::IBV_QPT_RC;
+        let mut attributes = unsafe { zeroed::<ibv_qp_init_attr>() };
+        attributes.send_cq = reservation.queue.queue.as_ptr();
+        attributes.recv_cq = attributes.send_cq;
+        attributes.cap.max_send_wr = (DATA_REQUESTS + CONTROL_REQUESTS) as u32;
+        attributes.cap.max_recv_wr = RECEIVE_SLOTS as u32;
+        attributes.cap.max_send_sge = 1;
+        attributes.cap.max_recv_sge = 1;
+        attributes.cap.max_inline_data = INLINE_BYTES as u32;
+        attributes.qp_type = ibv_qp_type::IBV_QPT_RC;
         // SAFETY: a live id, a domain and queues of its device.
-        check(unsafe { rdma_create_qp(id.as_ptr(), device.domain.as_ptr(), &raw mut requested) })?;
+        check(unsafe { rdma_create_qp(id.as_ptr(), device.domain.as_ptr(), &raw mut attributes) })?;
         // SAFETY: the call has set the id's queue pair.
         let pair = NonNull::new(unsafe { (*id.as_ptr()).qp }).ok_or(io::ErrorKind::OutOfMemory)?;
         let id = NonNull::new(id.as_ptr()).ok_or(io::ErrorKind::InvalidInput)?;
@@ -185,11 +185,11 @@ impl DeviceQueuePair {
 /// # Safety
 /// The queue pair lives, and so does the memory that the requests name, until they have completed or it is destroyed.
 pub(super) unsafe fn post(pair: NonNull<ibv_qp>, requests: &[WorkRequest]) -> Result<(), usize> {
-    let mut chunks: Vec<ibv_sge> = requests.iter().map(sge).collect();
+    let mut sges: Vec<ibv_sge> = requests.iter().map(sge).collect();
     let mut chain: Vec<ibv_send_wr> = Vec::with_capacity(requests.len());
-    for (request, chunk) in requests.iter().zip(&mut chunks) {
+    for (request, entry) in requests.iter().zip(&mut sges) {
         // SAFETY: the binding's window and region live until the request is settled (`window`).
-        chain.push(unsafe { encode(request, chunk) });
+        chain.push(unsafe { encode(request, entry) });
     }
     let first = chain.as_mut_ptr();
     for i in 1..chain.len() {

@@ -119,23 +119,23 @@ mod tests {
             offers,
             [EncryptionOffer::PlainText, EncryptionOffer::Supported, EncryptionOffer::Required]
         );
-        let (plain, possible, requested, demanded) =
+        let (plain, supported, preferred, required) =
             (offers[0], offers[1], EncryptionOffer::Preferred, offers[2]);
         for (one, other, encrypts) in [
             (plain, plain, Ok(false)),
-            (plain, possible, Ok(false)),
-            (plain, requested, Ok(false)),
-            (plain, demanded, Err(PlainTextRejected)),
-            (possible, possible, Ok(false)),
-            (possible, requested, Ok(true)),
-            (possible, demanded, Ok(true)),
-            (requested, requested, Ok(true)),
-            (demanded, demanded, Ok(true)),
+            (plain, supported, Ok(false)),
+            (plain, preferred, Ok(false)),
+            (plain, required, Err(PlainTextRejected)),
+            (supported, supported, Ok(false)),
+            (supported, preferred, Ok(true)),
+            (supported, required, Ok(true)),
+            (preferred, preferred, Ok(true)),
+            (required, required, Ok(true)),
         ] {
             assert_eq!(one.negotiate(other), encrypts, "{one:?}, {other:?}");
             assert_eq!(other.negotiate(one), encrypts, "{other:?}, {one:?}");
         }
-        for offer in [plain, possible, requested, demanded] {
+        for offer in [plain, supported, preferred, required] {
             assert_eq!(EncryptionOffer::from_code(offer.code()), offer);
         }
     }

@@ -78,11 +78,11 @@ impl EncryptedWrite {
             return false;
         };
         let opened = self.key.open_in_place_separate_tag(self.nonce, Aad::empty(), &self.tag, written);
-        let is_open = opened.is_ok();
-        if !is_open {
+        let is_authentic = opened.is_ok();
+        if !is_authentic {
             written.fill(0);
         }
-        is_open
+        is_authentic
     }
 }
 

@@ -146,14 +146,14 @@ pub fn frozen(domain: &Domain, bytes: &[u8]) -> Frozen {
 /// Bytes that differ everywhere and between seeds.
 pub fn pattern(seed: u64, bytes: usize) -> Vec<u8> {
     let mut state = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
-    let mut made = vec![0; bytes];
-    for eight in made.chunks_mut(8) {
+    let mut output = vec![0; bytes];
+    for word in output.chunks_mut(8) {
         state ^= state << 13;
         state ^= state >> 7;
         state ^= state << 17;
-        eight.copy_from_slice(&state.to_le_bytes()[..eight.len()]);
+        word.copy_from_slice(&state.to_le_bytes()[..word.len()]);
     }
-    made
+    output
 }
 
 /// Bounded in time.

@@ -206,7 +206,7 @@ async fn key_is_invalid_on_another_connection(provider: Provider) {
 async fn random_keys_are_rejected(provider: Provider) {
     let mut fabric = Fabric::new(provider).await;
     let source = frozen(&fabric.client, &[1; 64]);
-    let mut opened = 0;
+    let mut accepted = 0;
     // A device checks 32 bits of a key, and a connection to it costs more.
     let (tries, mask) =
         if provider == Provider::Verbs { (500, u64::from(u32::MAX)) } else { (10_000, u64::MAX) };
@@ -215,10 +215,10 @@ async fn random_keys_are_rejected(provider: Provider) {
         let local = fabric.server.pool().lease(4096).await.unwrap();
         let local = server.grant_write(local, 0..4096, LONG).unwrap();
         let to = Remote { address: local.remote().address, bytes: 64, key: rand::random::<u64>() & mask };
-        opened +=
+        accepted +=
             u32::from(client.write(source.clone(), to, None).await != Err(OperationError::RemoteAccess));
     }
-    assert_eq!(opened, 0);
+    assert_eq!(accepted, 0);
 }
 
 async fn outstanding_operations_are_flushed_in_order(provider: Provider) {

@@ -101,8 +101,8 @@ async fn encrypted_traffic_leaks_no_plaintext() {
         soon(exercise_all_operations(&domains, &client_end, &server_end, &text)).await;
         assert_eq!(client_end.channel_binding(), server_end.channel_binding());
         assert_eq!(client_end.channel_binding().is_some(), is_encrypted);
-        let read = recorder.count_leaked_chunks(&text);
-        assert_eq!(read, if is_encrypted { 0 } else { text.len() / 8 }, "{client} to {server}");
+        let leaked = recorder.count_leaked_chunks(&text);
+        assert_eq!(leaked, if is_encrypted { 0 } else { text.len() / 8 }, "{client} to {server}");
     }
 }
 
@@ -139,14 +139,14 @@ async fn attacker(to: SocketAddr, attack: Attack) -> SocketAddr {
         let ((mut client_in, mut client_out), (mut server_in, mut server_out)) =
             (client_end.into_split(), server_end.into_split());
         tokio::spawn(async move { tokio::io::copy(&mut server_in, &mut client_out).await });
-        let mut begin = [0; PREAMBLE_BYTES];
+        let mut preamble = [0; PREAMBLE_BYTES];
         // Piece by piece: the client waits for answers in between.
         for chunk in [0..48, 48..PREAMBLE_BYTES] {
-            client_in.read_exact(&mut begin[chunk.clone()]).await.unwrap();
+            client_in.read_exact(&mut preamble[chunk.clone()]).await.unwrap();
             if attack == Attack::Downgrade && chunk.start > 0 {
-                assert_eq!(std::mem::take(&mut begin[OFFER_OFFSET]), 3, "it demands to encrypt");
+                assert_eq!(std::mem::take(&mut preamble[OFFER_OFFSET]), 3, "it demands to encrypt");
             }
-            server_out.write_all(&begin[chunk]).await.unwrap();
+            server_out.write_all(&preamble[chunk]).await.unwrap();
         }
         let mut held = Vec::new();
         // The first four records are ClientHello, ChangeCipherSpec, Finished and the confirmation.
@@ -238,10 +238,11 @@ async fn sealing_a_grant_decrypts_its_payload(provider: Provider) {
     buffer.fill(7);
     let grant = server_end.grant_write(buffer, 100..text.len() + 100, LONG).unwrap();
     let (first, rest) = text.split_at(1 << 20);
-    let place = |begin: usize, bytes: &[u8]| grant.remote().sub(begin as u32, bytes.len() as u32).unwrap();
-    client_end.write(frozen(&client, first), place(0, first), None).await.unwrap();
-    let written =
-        client_end.post_write_then_send(frozen(&client, rest), place(first.len(), rest), "all".into()).await;
+    let subrange = |begin: usize, bytes: &[u8]| grant.remote().sub(begin as u32, bytes.len() as u32).unwrap();
+    client_end.write(frozen(&client, first), subrange(0, first), None).await.unwrap();
+    let written = client_end
+        .post_write_then_send(frozen(&client, rest), subrange(first.len(), rest), "all".into())
+        .await;
     assert_eq!(server_end.recv().await, Ok(Received::Message("all".into())));
     written.unwrap().await.unwrap();
     let sealed = grant.seal().await;

@@ -110,20 +110,21 @@ mod verbs {
                 assert!(exposed.end().unwrap()[..] == bytes, "{size}");
             }
             // A transfer that the other end writes, and says that it has.
-            let (alone, theirs) = connect((&server, Admits::WriteOnly), (&client, Admits::ReadWrite)).await;
-            let exposed = alone.expose_to_write(server.pool().try_lease(5000).unwrap()).unwrap();
-            alone.post_receive().unwrap();
+            let (write_only, theirs) =
+                connect((&server, Admits::WriteOnly), (&client, Admits::ReadWrite)).await;
+            let exposed = write_only.expose_to_write(server.pool().try_lease(5000).unwrap()).unwrap();
+            write_only.post_receive().unwrap();
             let bytes = pattern(7, 5000);
             write(&theirs, frozen(&client, &bytes), exposed.place(), Some(0xdead_beef)).await.unwrap();
-            let arrival = alone.arrival().await.unwrap();
+            let arrival = write_only.arrival().await.unwrap();
             assert_eq!((arrival.value, arrival.bytes), (0xdead_beef, 5000));
             let place = exposed.place();
             assert!(exposed.end().unwrap()[..] == bytes);
             // It is closed now, though the connection stands.
-            assert!(!alone.is_broken());
+            assert!(!write_only.is_broken());
             let late = write(&theirs, frozen(&client, &bytes), place, None).await;
             assert_eq!(late, Err(OperationError::RemoteAccess));
-            drop((ours, alone, theirs));
+            drop((ours, write_only, theirs));
             assert_no_memory_held([&server, &client]).await;
         })
         .await;
@@ -136,17 +137,17 @@ mod verbs {
             let (server, client) = (open("server"), open("client"));
             let bytes = pattern(3, 4096);
             for wrong in 0..50 {
-                let (alone, theirs) =
+                let (write_only, theirs) =
                     connect((&server, Admits::WriteOnly), (&client, Admits::ReadWrite)).await;
                 let (other, _others) =
                     connect((&server, Admits::WriteOnly), (&client, Admits::ReadWrite)).await;
-                let exposed = alone.expose_to_write(server.pool().try_lease(4096).unwrap()).unwrap();
-                let others = other.expose_to_write(server.pool().try_lease(4096).unwrap()).unwrap();
+                let exposed = write_only.expose_to_write(server.pool().try_lease(4096).unwrap()).unwrap();
+                let other_exposed = other.expose_to_write(server.pool().try_lease(4096).unwrap()).unwrap();
                 let RemoteAddress { address, key } = exposed.place();
                 let to = match wrong {
                     0 => RemoteAddress { address: address + 1, key },
                     1 => RemoteAddress { address: address - 1, key },
-                    2 => others.place(),
+                    2 => other_exposed.place(),
                     _ => RemoteAddress { address, key: rand::random::<u32>() },
                 };
                 if to == exposed.place() {
@@ -155,11 +156,12 @@ mod verbs {
                 let rejected = write(&theirs, frozen(&client, &bytes), to, None).await;
                 assert_eq!(rejected, Err(OperationError::RemoteAccess), "{wrong}: {to:?}");
                 assert!(exposed.end().unwrap().iter().all(|byte| *byte == 0) || wrong > 2, "{wrong}");
-                assert!(others.end().is_some());
+                assert!(other_exposed.end().is_some());
             }
             // The right to write is not the right to read, and a connection without rights has neither.
-            let (alone, theirs) = connect((&server, Admits::WriteOnly), (&client, Admits::ReadWrite)).await;
-            let exposed = alone.expose_to_write(server.pool().try_lease(4096).unwrap()).unwrap();
+            let (write_only, theirs) =
+                connect((&server, Admits::WriteOnly), (&client, Admits::ReadWrite)).await;
+            let exposed = write_only.expose_to_write(server.pool().try_lease(4096).unwrap()).unwrap();
             let rejected = read(&theirs, &client, 4096, exposed.place()).await;
             // The queue pair refuses it before a key is looked at.
             let is_rejected =

@@ -146,7 +146,7 @@ async fn data_transfers_and_peer_death_is_detected(provider: Provider) {
     });
     tokio::time::sleep(scaled(Duration::from_millis(30))).await;
     parent.signal(rustix::process::Signal::KILL);
-    let shot = Instant::now();
+    let killed_at = Instant::now();
     let last = soon(storm).await.unwrap();
     // The kernel may take the memory of who was killed away before the queue pair, which then refuses what comes for it.
     let rejection = (provider == Provider::Verbs).then_some(OperationError::RemoteAccess);
@@ -156,7 +156,7 @@ async fn data_transfers_and_peer_death_is_detected(provider: Provider) {
         "{error:?}"
     );
     soon(connection.closed()).await;
-    assert!(shot.elapsed() < scaled(Duration::from_secs(2)), "noticed after {:?}", shot.elapsed());
+    assert!(killed_at.elapsed() < scaled(Duration::from_secs(2)), "noticed after {:?}", killed_at.elapsed());
     let reason = connection.error().unwrap();
     assert!(
         reason == ConnectionError::PeerGone || Some(reason) == rejection.map(ConnectionError::Operation),

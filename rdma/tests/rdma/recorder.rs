@@ -38,10 +38,11 @@ impl Recorder {
         assert!(captured.len() > text.len(), "it was said over this recorder");
         let chunks: HashSet<&[u8]> = text.chunks_exact(8).collect();
         // Most windows begin like no piece, and need not be hashed.
-        let begin = |chunk: &[u8]| u32::from_be_bytes([0, chunk[0], chunk[1], chunk[2]]) as usize;
-        let mut begins = vec![false; 1 << 24];
-        chunks.iter().for_each(|chunk| begins[begin(chunk)] = true);
-        let windows = captured.windows(8).filter(|window| begins[begin(window)] && chunks.contains(window));
+        let prefix = |chunk: &[u8]| u32::from_be_bytes([0, chunk[0], chunk[1], chunk[2]]) as usize;
+        let mut prefixes = vec![false; 1 << 24];
+        chunks.iter().for_each(|chunk| prefixes[prefix(chunk)] = true);
+        let windows =
+            captured.windows(8).filter(|window| prefixes[prefix(window)] && chunks.contains(window));
         windows.collect::<HashSet<_>>().len()
     }
 }

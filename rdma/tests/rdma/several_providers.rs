@@ -114,19 +114,19 @@ async fn peers_rotate_over_endpoints_of_one_provider() {
         let mut listeners = server.listen_all(&endpoints).await.unwrap();
         let at: Vec<Endpoint> = listeners.iter().map(Listener::local_endpoint).collect();
         let advertised: Vec<String> = at.iter().map(|at| Advertised::local(at.clone()).to_string()).collect();
-        let [a, b, c, d] = [0, 1, 2, 3].map(|place| at[place].clone());
+        let [a, b, c, d] = [0, 1, 2, 3].map(|index| at[index].clone());
         assert_eq!(client.candidate_endpoints(&advertised, 8), [&a, &b, &c, &d].map(Clone::clone));
         assert_eq!(client.candidate_endpoints(&advertised, 9), [&b, &a, &d, &c].map(Clone::clone));
         let tcp_only = open_domain(&[Provider::Tcp], &key);
         assert_eq!(tcp_only.candidate_endpoints(&advertised, 1), [&d, &c].map(Clone::clone));
-        for place in [3, 1] {
-            let mut listener = listeners.remove(place);
+        for index in [3, 1] {
+            let mut listener = listeners.remove(index);
             let accepted = async { listener.accept().await.unwrap().accept(Vec::new()).await };
             let (client_end, server_end) =
-                tokio::join!(client.connect(&at[place], ConnectOptions::default()), accepted);
+                tokio::join!(client.connect(&at[index], ConnectOptions::default()), accepted);
             let (client_end, server_end) = (client_end.unwrap(), server_end.unwrap());
             drop(listener);
-            assert!(client.connect(&at[place], ConnectOptions::default()).await.is_err(), "nobody is there");
+            assert!(client.connect(&at[index], ConnectOptions::default()).await.is_err(), "nobody is there");
             // What came about before goes on.
             client_end.send(b"hello".as_slice().into()).await.unwrap();
             server_end.recv().await.unwrap();

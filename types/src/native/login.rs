@@ -218,8 +218,8 @@ impl TransportBinding {
         wants_encryption: bool,
         peer_greeting: &Greeting,
     ) -> Option<Self> {
-        let is_talked_down = binding.is_none() && wants_encryption && peer_greeting.can_encrypt();
-        (!is_talked_down).then(|| Self { code: transport_code(name), binding })
+        let is_downgraded = binding.is_none() && wants_encryption && peer_greeting.can_encrypt();
+        (!is_downgraded).then(|| Self { code: transport_code(name), binding })
     }
 }
 

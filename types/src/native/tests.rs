@@ -95,11 +95,11 @@ fn operations() -> impl Strategy<Value = Operation> {
         }),
         preconditions().prop_map(|precondition| Operation::Delete { precondition }),
         (".{0,9}", ".{0,3}", from, any::<u64>(), any::<u32>()).prop_map(
-            |(prefix, delimiter, from, most, window)| Operation::List {
+            |(prefix, delimiter, from, limit, window)| Operation::List {
                 prefix,
                 delimiter,
                 from,
-                limit: most,
+                limit,
                 window
             }
         ),

@@ -110,14 +110,14 @@ impl Connected {
 
     /// Writes it as the answer to [`Prepare`].
     pub fn to_prepare_headers(&self) -> HeaderList {
-        let mut to_headers = self.to_headers();
-        to_headers.push((PROTOCOL, HIPOBJ_RC_V2.to_owned()));
-        to_headers.push((QPN, format!("{:x}", self.queue_pair.number)));
+        let mut headers = self.to_headers();
+        headers.push((PROTOCOL, HIPOBJ_RC_V2.to_owned()));
+        headers.push((QPN, format!("{:x}", self.queue_pair.number)));
         if self.queue_pair.bytes > 0 {
-            to_headers.push((MR_ADDR, format!("{:x}", self.queue_pair.address)));
-            to_headers.push((MR_RKEY, format!("{:x}", self.queue_pair.key)));
+            headers.push((MR_ADDR, format!("{:x}", self.queue_pair.address)));
+            headers.push((MR_RKEY, format!("{:x}", self.queue_pair.key)));
         }
-        to_headers
+        headers
     }
 }
 
@@ -232,15 +232,15 @@ impl Ready {
 
     /// Writes it.
     pub fn to_headers(&self) -> HeaderList {
-        let mut to_headers = vec![
+        let mut headers = vec![
             (PROTOCOL, HIPOBJ_RC_V2.to_owned()),
             (SESSION, self.session.to_string()),
             (COOKIE, format!("{:08x}", self.cookie)),
             (MR_ADDR, format!("{:x}", self.address)),
             (MR_RKEY, format!("{:x}", self.key)),
         ];
-        to_headers.extend(self.queue_pair.map(|queue_pair| (QPN, format!("{queue_pair:x}"))));
-        to_headers
+        headers.extend(self.queue_pair.map(|queue_pair| (QPN, format!("{queue_pair:x}"))));
+        headers
     }
 }
 

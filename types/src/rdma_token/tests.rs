@@ -209,10 +209,10 @@ fn invalid_control_requests_report_the_error() {
         offset: 0,
     };
     let with = |name: &'static str, value: Option<&str>| {
-        let mut words: HeaderList = prepare.to_headers();
-        words.retain(|(known, _)| *known != name);
-        words.extend(value.map(|value| (name, value.to_owned())));
-        Prepare::from_headers(&words[..])
+        let mut headers: HeaderList = prepare.to_headers();
+        headers.retain(|(known, _)| *known != name);
+        headers.extend(value.map(|value| (name, value.to_owned())));
+        Prepare::from_headers(&headers[..])
     };
     assert_eq!(with(PROTOCOL, Some("hipobj-rc-v1")), Err(ControlError::Protocol));
     assert_eq!(with(PROTOCOL, None), Err(ControlError::Protocol));

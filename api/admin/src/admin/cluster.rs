@@ -42,13 +42,13 @@ struct CachedOverview {
 impl OverviewCache {
     /// How the cluster fares, as of a moment ago.
     pub async fn newest(&self, metadata: &Metadata, config: &Arc<Config>) -> OverviewResult {
-        let called = Instant::now();
-        let mut known = self.0.lock().await;
+        let called_at = Instant::now();
+        let mut cached = self.0.lock().await;
         // Who waited while it was got has that one, also when it is an error: each may take long.
-        if let Some(known) =
-            known.as_ref().filter(|known| known.expires_at > called || known.fetched_at > called)
+        if let Some(cached) =
+            cached.as_ref().filter(|cached| cached.expires_at > called_at || cached.fetched_at > called_at)
         {
-            return known.result.clone();
+            return cached.result.clone();
         }
         let (client, config, started) = (metadata.clone(), config.clone(), Instant::now());
         // What would move is computed for it, which takes long in large clusters: other requests go on.
@@ -68,7 +68,7 @@ impl OverviewCache {
         } else {
             at
         };
-        *known = Some(CachedOverview { result: overview_json.clone(), fetched_at: at, expires_at: until });
+        *cached = Some(CachedOverview { result: overview_json.clone(), fetched_at: at, expires_at: until });
         overview_json
     }
 

@@ -111,17 +111,18 @@ async fn dispatch(api: &Api, call: &Call, route: Route, body: &[u8]) -> Result<V
         let context = caller::context(call, &directory(&config), &identity.principal);
         caller::authorise(call, &identity, action, CLUSTER_ARN, &context)?;
     }
-    let operated = || api.backend.admin_handles().ok_or_else(no_cluster);
+    let handles = || api.backend.admin_handles().ok_or_else(no_cluster);
     Ok(match route {
         Route::WhoAmI => who_am_i(call, &identity, &config),
-        Route::Cluster => Value::clone(&*api.admin.overviews.newest(operated()?.metadata, &config).await?),
-        Route::Usage => cluster::usage(operated()?.metadata, &config, &call.parameters).await?,
-        Route::NodeAction(node, order) => {
-            let json = node_actions::run(operated()?.metadata, node, order, &parse_body(body)?).await?;
+        Route::Cluster => Value::clone(&*api.admin.overviews.newest(handles()?.metadata, &config).await?),
+        Route::Usage => cluster::usage(handles()?.metadata, &config, &call.parameters).await?,
+        Route::NodeAction(node, node_action) => {
+            let outcome =
+                node_actions::run(handles()?.metadata, node, node_action, &parse_body(body)?).await?;
             api.admin.overviews.invalidate().await;
-            json!({ "told": json })
+            json!({ "told": outcome })
         }
-        Route::Traffic => process::traffic(api, &operated()?),
+        Route::Traffic => process::traffic(api, &handles()?),
         Route::Audit => process::recent(&api.admin.audit, &call.parameters)?,
         Route::Explain => explain_access(&config, parse_body(body)?)?,
     })
@@ -143,8 +144,8 @@ fn invalid(text: impl Into<String>) -> ApiError {
 }
 
 /// A number of the query, which is from 1 to `most`.
-fn limit(call: &super::call::Parameters, default: usize, max: usize) -> Result<usize, ApiError> {
-    let Some(text) = call.get("limit") else { return Ok(default) };
+fn limit(parameters: &super::call::Parameters, default: usize, max: usize) -> Result<usize, ApiError> {
+    let Some(text) = parameters.get("limit") else { return Ok(default) };
     let number = text.parse().ok().filter(|number| (1..=max).contains(number));
     number.ok_or_else(|| invalid(format!("Invalid limit={text}: must be a number from 1 to {max}.")))
 }
@@ -153,7 +154,7 @@ fn who_am_i(call: &Call, identity: &Identity, config: &Arc<Config>) -> Value {
     let principal = &identity.principal;
     let context = caller::context(call, &directory(config), principal);
     let actions = [GET_CLUSTER, UPDATE_CLUSTER, GET_AUDIT_LOG];
-    let is_allowed = actions
+    let allowed_actions = actions
         .into_iter()
         .filter(|action| caller::evaluate_identity(identity, action, CLUSTER_ARN, &context).is_allowed);
     let last = principal.arn.rsplit(':').next().unwrap_or_default();
@@ -162,7 +163,7 @@ fn who_am_i(call: &Call, identity: &Identity, config: &Arc<Config>) -> Value {
         "arn": principal.arn,
         "root": principal.kind == PrincipalKind::Root,
         "temporary": call.session.is_some(),
-        "may": is_allowed.collect::<Vec<_>>(),
+        "may": allowed_actions.collect::<Vec<_>>(),
     })
 }
 

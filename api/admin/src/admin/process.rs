@@ -14,14 +14,14 @@ use tenfour_ops::counters::RequestLatency;
 const REQUESTS_DEFAULT: usize = 200;
 
 /// What it counted since its start.
-pub fn traffic(api: &Api, operated: &AdminHandles<'_>) -> Value {
-    let counted = operated.counters.all().into_iter().chain(api.backend.keys().master_key_metrics());
-    let counted: BTreeMap<String, u64> = counted.chain(api.admin.audit.counters()).collect();
-    let metrics = operated.counters.requests.metrics();
+pub fn traffic(api: &Api, handles: &AdminHandles<'_>) -> Value {
+    let counters = handles.counters.all().into_iter().chain(api.backend.keys().master_key_metrics());
+    let counters: BTreeMap<String, u64> = counters.chain(api.admin.audit.counters()).collect();
+    let metrics = handles.counters.requests.metrics();
     let received: u64 = metrics.flows.iter().map(|flow| flow.received).sum();
     let sent: u64 = metrics.flows.iter().map(|flow| flow.sent).sum();
     json!({
-        "gateway": operated.gateway, "uptime_seconds": api.admin.started.elapsed().as_secs_f64(), "counters": counted,
+        "gateway": handles.gateway, "uptime_seconds": api.admin.started.elapsed().as_secs_f64(), "counters": counters,
         "requests": metrics.requests.iter().map(latency_json).collect::<Vec<_>>(), "bytes_in": received, "bytes_out": sent,
     })
 }
@@ -42,6 +42,6 @@ pub fn recent(audit: &AuditLog, parameters: &Parameters) -> Result<Value, ApiErr
         let text = "This gateway does not keep recent requests. Enable its console (`console` in gateway.toml) to keep them.";
         ApiError::new("NotRemembered", 404, text)
     })?;
-    let read = lines.iter().filter_map(|line| serde_json::from_str::<Value>(line).ok());
-    Ok(json!({ "requests": read.collect::<Vec<_>>() }))
+    let requests = lines.iter().filter_map(|line| serde_json::from_str::<Value>(line).ok());
+    Ok(json!({ "requests": requests.collect::<Vec<_>>() }))
 }

@@ -77,8 +77,8 @@ impl Route {
             ["usage"] => (Method::GET, Self::Usage),
             ["audit"] => (Method::GET, Self::Audit),
             ["explain"] => (Method::POST, Self::Explain),
-            ["nodes", node, order] => {
-                (Method::POST, Self::NodeAction(NodeId(node.parse().ok()?), NodeAction::from_name(order)?))
+            ["nodes", node, action] => {
+                (Method::POST, Self::NodeAction(NodeId(node.parse().ok()?), NodeAction::from_name(action)?))
             }
             _ => return None,
         })
@@ -104,8 +104,8 @@ mod tests {
         let route = |method, path: &str| Route::from_request(&method, &format!("/-/admin/v1/{path}"));
         assert_eq!(route(Method::GET, "whoami").unwrap().action(), None);
         assert_eq!(route(Method::GET, "audit").unwrap().action(), Some("tenfour:GetAuditLog"));
-        for order in ["add", "drain", "replace", "remove", "return"] {
-            let found = route(Method::POST, &format!("nodes/3/{order}")).unwrap();
+        for action in ["add", "drain", "replace", "remove", "return"] {
+            let found = route(Method::POST, &format!("nodes/3/{action}")).unwrap();
             assert!(matches!(found, Route::NodeAction(NodeId(3), _)));
             assert_eq!(found.action(), Some("tenfour:UpdateCluster"));
         }

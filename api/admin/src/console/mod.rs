@@ -121,10 +121,10 @@ fn is_script_request(headers: &HeaderMap) -> bool {
 
 /// Browsers ask for the page each time, and for what it loads whether that is still the same.
 fn asset_response(asset: &'static Asset, headers: &HeaderMap) -> HttpResponse {
-    let known = headers.get(IF_NONE_MATCH).and_then(|known| known.to_str().ok());
-    let is_known = known.is_some_and(|known| known.contains(asset.etag));
+    let if_none_match = headers.get(IF_NONE_MATCH).and_then(|if_none_match| if_none_match.to_str().ok());
+    let is_cached = if_none_match.is_some_and(|if_none_match| if_none_match.contains(asset.etag));
     let is_page = asset.content_type.starts_with("text/html");
-    let mut response = if is_known && !is_page {
+    let mut response = if is_cached && !is_page {
         let mut response = HttpResponse::new(Body::empty());
         *response.status_mut() = StatusCode::NOT_MODIFIED;
         response

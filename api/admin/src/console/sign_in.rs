@@ -54,7 +54,7 @@ impl SignIn {
             let name = query.get("provider").unwrap_or_default();
             let provider = self.providers.iter().find(|provider| provider.name == name);
             let provider = provider.ok_or_else(|| SignInError::unknown(name))?;
-            let _asking = self.permits.try_acquire().map_err(|_| SignInError::busy())?;
+            let _permit = self.permits.try_acquire().map_err(|_| SignInError::busy())?;
             let attempt = SignInAttempt::new();
             let to = provider
                 .client
@@ -87,10 +87,12 @@ impl SignIn {
                 return Err(SignInError::rejected(query.get("error_description").unwrap_or(reason)));
             }
             let code = query.get("code").filter(|code| !code.is_empty()).ok_or_else(SignInError::expired)?;
-            let _asking = self.permits.try_acquire().map_err(|_| SignInError::busy())?;
-            let back = redirect_uri(parts, is_tls);
-            let token =
-                provider.client.exchange_code(self.issuers.get(&provider.url), &attempt, code, &back).await?;
+            let _permit = self.permits.try_acquire().map_err(|_| SignInError::busy())?;
+            let callback_url = redirect_uri(parts, is_tls);
+            let token = provider
+                .client
+                .exchange_code(self.issuers.get(&provider.url), &attempt, code, &callback_url)
+                .await?;
             // Which role that is for is said by the configuration, not by an address that anybody can write.
             let (token, name) = (percent_encode(&token), percent_encode(&provider.name));
             Ok(format!("{PAGES_PREFIX}#id_token={token}&provider={name}"))

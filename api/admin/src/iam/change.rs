@@ -29,7 +29,7 @@ pub async fn run(
 ) -> Result<Xml, ApiError> {
     let backend = service.backend();
     // One after the other, since each change makes the others look again.
-    let _turn = match is_change {
+    let _guard = match is_change {
         true => Some(timeout(QUEUE_TIMEOUT.scaled(), service.change_lock.lock()).await.map_err(|_| busy())?),
         false => None,
     };
@@ -94,13 +94,13 @@ fn is_applied(change: &IdentityChange, config: &Config) -> bool {
 
 /// A change as group 0 takes it.
 fn to_identity_change(changes: Changes, config: &Config, generated: &GeneratedValues) -> IdentityChange {
-    let mut said = IdentityChange {
+    let mut identity_change = IdentityChange {
         revision: config.identities.revision,
         documents: changes.documents,
         ..IdentityChange::default()
     };
     for (access_key, change) in changes.keys {
-        let known = || config.users.get(&access_key).cloned();
+        let existing = || config.users.get(&access_key).cloned();
         let user = match change {
             KeyChange::Create(name) => Some(User {
                 access_key: access_key.clone(),
@@ -109,17 +109,19 @@ fn to_identity_change(changes: Changes, config: &Config, generated: &GeneratedVa
                 enabled: true,
                 root: false,
             }),
-            KeyChange::SetEnabled(enabled) => known().map(|user| User { enabled, ..user }),
-            KeyChange::Rename(display_name) => known().map(|user| User { display_name, ..user }),
+            KeyChange::SetEnabled(enabled) => existing().map(|user| User { enabled, ..user }),
+            KeyChange::Rename(display_name) => existing().map(|user| User { display_name, ..user }),
             KeyChange::Remove => None,
-            KeyChange::Retire => {
-                known().map(|user| User { enabled: false, secret_key: generated.secret_key.clone(), ..user })
-            }
+            KeyChange::Retire => existing().map(|user| User {
+                enabled: false,
+                secret_key: generated.secret_key.clone(),
+                ..user
+            }),
         };
         match user {
-            Some(user) => said.put_users.push(user),
-            None => said.removed_users.push(access_key),
+            Some(user) => identity_change.put_users.push(user),
+            None => identity_change.removed_users.push(access_key),
         }
     }
-    said
+    identity_change
 }

@@ -32,11 +32,12 @@ pub(super) fn all(view: &CallContext<'_>) -> Result<Xml, ApiError> {
         return Err(ApiError::new("ValidationError", 400, text));
     }
     let directory = view.directory;
-    let policy = |policy: &ManagedPolicy| if policy.is_builtin { 4 } else { 3 };
+    let policy_kind = |policy_kind: &ManagedPolicy| if policy_kind.is_builtin { 4 } else { 3 };
     let users = directory.users().map(|user| (0, user.arn(), Item::User(user)));
     let groups = directory.groups().map(|group| (1, group.arn(), Item::Group(group)));
     let roles = directory.roles().map(|role| (2, role.arn(), Item::Role(role)));
-    let policies = directory.all_managed().map(|known| (policy(known), known.arn(), Item::Policy(known)));
+    let policies =
+        directory.all_managed().map(|known| (policy_kind(known), known.arn(), Item::Policy(known)));
     let items = users.chain(groups).chain(roles).chain(policies);
     let is_requested = |kind: usize| filter.is_empty() || filter.contains(&KINDS[kind].0);
     let items = items.filter(|(kind, ..)| is_requested(*kind));

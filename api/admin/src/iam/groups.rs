@@ -8,7 +8,8 @@ use crate::response::{ApiError, Xml};
 use tenfour_access::directory::Document as _;
 
 pub(super) fn create(view: &CallContext<'_>) -> ChangeResult {
-    let (changes, group) = view.directory.create_group(view.naming("GroupName")?, &view.generated.birth)?;
+    let (changes, group) =
+        view.directory.create_group(view.entity_spec("GroupName")?, &view.generated.creation)?;
     Ok((changes, Xml::default().element("Group", render::group(&group))))
 }
 

@@ -17,23 +17,24 @@ pub(super) fn create(view: &CallContext<'_>) -> ChangeResult {
         return Err(ApiError::new("LimitExceeded", 409, text));
     }
     let user = users::user(view)?;
-    let fresh = view.generated;
-    let changes = view.directory.create_key(&user.entity.name, &fresh.access_key, &fresh.birth)?;
-    let key = KeyView { access_key: &fresh.access_key, is_enabled: true, created_s: fresh.birth.now_s };
-    let xml = render::key(Some(&user.entity.name), key).text("SecretAccessKey", &fresh.secret_key);
+    let generated = view.generated;
+    let changes = view.directory.create_key(&user.entity.name, &generated.access_key, &generated.creation)?;
+    let key =
+        KeyView { access_key: &generated.access_key, is_enabled: true, created_s: generated.creation.now_s };
+    let xml = render::key(Some(&user.entity.name), key).text("SecretAccessKey", &generated.secret_key);
     Ok((changes, Xml::default().element("AccessKey", xml)))
 }
 
 pub(super) fn list(view: &CallContext<'_>) -> Result<Xml, ApiError> {
-    let of = |user, keys: Vec<KeyView<'_>>| {
+    let render_keys = |user, keys: Vec<KeyView<'_>>| {
         let keys = keys.into_iter().map(|key| (key.access_key, key));
         page(view, "AccessKeyMetadata", keys, |key| render::key(user, key))
     };
     if view.is_about_root() {
-        return of(None, view.directory.root_keys().collect());
+        return render_keys(None, view.directory.root_keys().collect());
     }
     let user = users::user(view)?;
-    of(Some(&user.entity.name), view.directory.keys_of(user).collect())
+    render_keys(Some(&user.entity.name), view.directory.keys_of(user).collect())
 }
 
 pub(super) fn update(view: &CallContext<'_>) -> ChangeResult {

@@ -27,12 +27,12 @@ pub(super) fn put(view: &CallContext<'_>) -> ChangeResult {
 pub(super) fn get(view: &CallContext<'_>) -> Result<Xml, ApiError> {
     let (holder, name) = (holder(view)?, view.required("PolicyName")?);
     let text = view.directory.inline_policy(holder, name)?;
-    let (kind, of) = match holder {
+    let (kind, holder_name) = match holder {
         PolicyHolder::User(name) => ("UserName", name),
         PolicyHolder::Group(name) => ("GroupName", name),
         PolicyHolder::Role(name) => ("RoleName", name),
     };
-    let response = Xml::default().text(kind, of).text("PolicyName", name);
+    let response = Xml::default().text(kind, holder_name).text("PolicyName", name);
     Ok(response.text("PolicyDocument", render::document(text)))
 }
 

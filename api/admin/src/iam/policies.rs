@@ -13,8 +13,9 @@ fn policy<'a>(view: &CallContext<'a>) -> Result<&'a ManagedPolicy, ApiError> {
 
 pub(super) fn create(view: &CallContext<'_>) -> ChangeResult {
     let (text, description) = (view.required("PolicyDocument")?, view.get("Description"));
-    let naming = view.naming("PolicyName")?;
-    let (changes, policy) = view.directory.create_policy(naming, description, text, &view.generated.birth)?;
+    let naming = view.entity_spec("PolicyName")?;
+    let (changes, policy) =
+        view.directory.create_policy(naming, description, text, &view.generated.creation)?;
     Ok((changes, Xml::default().element("Policy", render::policy_details(view.directory, &policy))))
 }
 
@@ -46,7 +47,7 @@ pub(super) fn delete(view: &CallContext<'_>) -> ChangeResult {
 }
 
 /// The number of the version that the call names.
-fn number(view: &CallContext<'_>) -> Result<u32, ApiError> {
+fn version_number(view: &CallContext<'_>) -> Result<u32, ApiError> {
     let text = view.required("VersionId")?;
     text.strip_prefix('v').and_then(|number| number.parse().ok()).ok_or_else(|| {
         let text = format!(
@@ -59,16 +60,17 @@ fn number(view: &CallContext<'_>) -> Result<u32, ApiError> {
 pub(super) fn create_version(view: &CallContext<'_>) -> ChangeResult {
     let (arn, text) = (view.required("PolicyArn")?, view.required("PolicyDocument")?);
     let is_default = view.get("SetAsDefault") == Some("true");
-    let (changes, number) = view.directory.add_version(arn, text, is_default, &view.generated.birth)?;
+    let (changes, version_number) =
+        view.directory.add_version(arn, text, is_default, &view.generated.creation)?;
     let xml = Xml::default()
-        .text("VersionId", render::version(number))
+        .text("VersionId", render::version(version_number))
         .text("IsDefaultVersion", is_default.to_string())
-        .text("CreateDate", render::date(view.generated.birth.now_s));
+        .text("CreateDate", render::date(view.generated.creation.now_s));
     Ok((changes, Xml::default().element("PolicyVersion", xml)))
 }
 
 pub(super) fn get_version(view: &CallContext<'_>) -> Result<Xml, ApiError> {
-    let (policy, number) = (policy(view)?, number(view)?);
+    let (policy, number) = (policy(view)?, version_number(view)?);
     let found = policy.versions.get(&number).ok_or_else(|| no_such_version(&policy.arn(), number))?;
     let xml = Xml::default().text("Document", render::document(&found.text));
     Ok(Xml::default().element("PolicyVersion", xml.append(render::policy_version(policy, number, found))))
@@ -78,17 +80,21 @@ pub(super) fn versions(view: &CallContext<'_>) -> Result<Xml, ApiError> {
     let policy = policy(view)?;
     // The newest first, and never more than fit on a page.
     let versions = policy.versions.iter().rev();
-    let xml = versions.map(|(number, version)| render::policy_version(policy, *number, version));
+    let xml =
+        versions.map(|(version_number, version)| render::policy_version(policy, *version_number, version));
     Ok(Xml::default().members("Versions", xml).text("IsTruncated", "false"))
 }
 
 pub(super) fn set_default_version(view: &CallContext<'_>) -> ChangeResult {
     let arn = view.required("PolicyArn")?;
-    Ok((view.directory.set_default_version(arn, number(view)?, &view.generated.birth)?, Xml::default()))
+    Ok((
+        view.directory.set_default_version(arn, version_number(view)?, &view.generated.creation)?,
+        Xml::default(),
+    ))
 }
 
 pub(super) fn delete_version(view: &CallContext<'_>) -> ChangeResult {
-    Ok((view.directory.delete_version(view.required("PolicyArn")?, number(view)?)?, Xml::default()))
+    Ok((view.directory.delete_version(view.required("PolicyArn")?, version_number(view)?)?, Xml::default()))
 }
 
 pub(super) fn tag(view: &CallContext<'_>) -> ChangeResult {
@@ -113,10 +119,10 @@ pub(super) fn tags(view: &CallContext<'_>) -> Result<Xml, ApiError> {
 /// Who has a policy.
 pub(super) fn entities(view: &CallContext<'_>) -> Result<Xml, ApiError> {
     let (directory, arn) = (view.directory, policy(view)?.arn());
-    let bounds = view.get("PolicyUsageFilter") == Some("PermissionsBoundary");
+    let by_boundary = view.get("PolicyUsageFilter") == Some("PermissionsBoundary");
     let requested = |kind: &str| view.get("EntityFilter").is_none_or(|filter| filter == kind);
     let has = |attached: &std::collections::BTreeSet<String>, boundary: Option<&String>| {
-        if bounds { boundary == Some(&arn) } else { attached.contains(&arn) }
+        if by_boundary { boundary == Some(&arn) } else { attached.contains(&arn) }
     };
     let show = |kind: &str, entity: &Entity| {
         Xml::default().text(&format!("{kind}Name"), &entity.name).text(&format!("{kind}Id"), &entity.id)

@@ -25,7 +25,7 @@ pub(super) fn create(view: &CallContext<'_>) -> ChangeResult {
         list_as_set(view, "ClientIDList"),
         digests(view),
         view.tags()?,
-        &view.generated.birth,
+        &view.generated.creation,
     )?;
     let response = Xml::default().text("OpenIDConnectProviderArn", provider.arn());
     let tags = render::tags(&provider.tags).collect::<Vec<_>>();

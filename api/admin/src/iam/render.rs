@@ -92,7 +92,7 @@ pub fn role_details(stored: &Role) -> Xml {
 /// A managed policy, as lists have it.
 pub fn policy(directory: &Directory, policy: &ManagedPolicy) -> Xml {
     let arn = policy.arn();
-    let (attached, bounding) = directory.usage_counts(&arn);
+    let (attached, boundary_uses) = directory.usage_counts(&arn);
     Xml::default()
         .text("PolicyName", &policy.entity.name)
         .text("PolicyId", &policy.entity.id)
@@ -100,7 +100,7 @@ pub fn policy(directory: &Directory, policy: &ManagedPolicy) -> Xml {
         .text("Path", policy.path())
         .text("DefaultVersionId", version(policy.default))
         .text("AttachmentCount", attached.to_string())
-        .text("PermissionsBoundaryUsageCount", bounding.to_string())
+        .text("PermissionsBoundaryUsageCount", boundary_uses.to_string())
         .text("IsAttachable", "true")
         .text("CreateDate", date(policy.entity.created_s))
         .text("UpdateDate", date(policy.updated_s))

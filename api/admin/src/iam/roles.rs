@@ -24,16 +24,15 @@ pub(super) fn create(view: &CallContext<'_>) -> ChangeResult {
         session_s_max: max_session_seconds(view)?,
     };
     let boundary = view.get("PermissionsBoundary");
-    let naming = view.naming("RoleName")?;
-    let (changes, role) = view.directory.create_role(naming, boundary, settings, &view.generated.birth)?;
+    let naming = view.entity_spec("RoleName")?;
+    let (changes, role) = view.directory.create_role(naming, boundary, settings, &view.generated.creation)?;
     Ok((changes, Xml::default().element("Role", render::role_details(&role))))
 }
 
 pub(super) fn get(view: &CallContext<'_>) -> Result<Xml, ApiError> {
     let role = role(view)?;
-    let update_trust_policy = view.directory.with_current_principals(&role.trust, &role.trust_ids);
-    Ok(Xml::default()
-        .element("Role", render::role_details(&Role { trust: update_trust_policy, ..role.clone() })))
+    let trust = view.directory.with_current_principals(&role.trust, &role.trust_ids);
+    Ok(Xml::default().element("Role", render::role_details(&Role { trust, ..role.clone() })))
 }
 
 pub(super) fn list(view: &CallContext<'_>) -> Result<Xml, ApiError> {

@@ -11,7 +11,7 @@ use tenfour_ops::policy_check::unbound_deny;
 pub(super) fn create(view: &CallContext<'_>) -> ChangeResult {
     let boundary = view.get("PermissionsBoundary");
     let (changes, user) =
-        view.directory.create_user(view.naming("UserName")?, boundary, &view.generated.birth)?;
+        view.directory.create_user(view.entity_spec("UserName")?, boundary, &view.generated.creation)?;
     Ok((changes, Xml::default().element("User", render::user_details(&user))))
 }
 

@@ -19,7 +19,7 @@ const TAGS_MAX: usize = 50;
 /// What an operation may make something of. It is the same however often the operation has to be decided anew.
 pub struct GeneratedValues {
     /// When it was called, and what makes an entity unique.
-    pub birth: CreationInfo,
+    pub creation: CreationInfo,
     /// An access key that nobody has.
     pub access_key: String,
     /// Its secret.
@@ -31,7 +31,7 @@ impl GeneratedValues {
     pub fn new() -> Self {
         let birth = CreationInfo { now_s: now_ms() / 1000, id: random(ID_ALPHABET, 17) };
         Self {
-            birth,
+            creation: birth,
             access_key: format!("AKIA{}", random(ID_ALPHABET, 16)),
             secret_key: random(SECRET_ALPHABET, 40),
         }
@@ -110,7 +110,7 @@ impl<'a> CallContext<'a> {
     }
 
     /// The name, path and tags of what is to be made.
-    pub fn naming(&self, name: &'static str) -> Result<EntitySpec<'a>, ApiError> {
+    pub fn entity_spec(&self, name: &'static str) -> Result<EntitySpec<'a>, ApiError> {
         Ok(EntitySpec { name: self.required(name)?, path: self.get("Path"), tags: self.tags()? })
     }
 

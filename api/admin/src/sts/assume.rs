@@ -42,8 +42,8 @@ pub async fn assume_role(api: &Api, call: &Call) -> Result<Xml, ApiError> {
     if let Some(id) = call.parameters.get("ExternalId") {
         context.add("sts:ExternalId", id);
     }
-    let assuming = RoleCaller { call, identity, context, action: "sts:AssumeRole", is_chained };
-    let assumed = assuming.assume(&config, &keys, &request)?;
+    let role_caller = RoleCaller { call, identity, context, action: "sts:AssumeRole", is_chained };
+    let assumed = role_caller.assume(&config, &keys, &request)?;
     Ok(assumed.to_xml())
 }
 
@@ -111,13 +111,13 @@ impl RoleCaller<'_> {
     ) -> Result<AssumedRole, ApiError> {
         self.context.add("sts:RoleSessionName", request.session);
         request.tags.add_to_context(&mut self.context);
-        let known = request
+        let inherited_source = request
             .inherited
             .iter()
             .find(|(name, _)| name == SOURCE_IDENTITY)
             .map(|(_, source)| source.clone());
-        if let (Some(known), Some(requested)) = (&known, &request.source_identity)
-            && known != requested
+        if let (Some(inherited_source), Some(requested)) = (&inherited_source, &request.source_identity)
+            && inherited_source != requested
         {
             let text = "The source identity of a session cannot be changed by role chaining.";
             return Err(ApiError::new("AccessDenied", 403, text));
@@ -147,7 +147,7 @@ impl RoleCaller<'_> {
         }
         let max_seconds = u64::from(role.session_s_max);
         let mut context = request.tags.session_tags(&request.inherited)?;
-        if let (None, Some(requested)) = (&known, &request.source_identity) {
+        if let (None, Some(requested)) = (&inherited_source, &request.source_identity) {
             context.push((SOURCE_IDENTITY.to_owned(), requested.clone()));
         }
         let (role, id, name) = (role.entity.name.clone(), role.entity.id.clone(), request.session.to_owned());
@@ -160,7 +160,7 @@ impl RoleCaller<'_> {
             context,
         };
         let issued = issue::issue(config, keys, requested)?;
-        let source_identity = known.or_else(|| request.source_identity.clone());
+        let source_identity = inherited_source.or_else(|| request.source_identity.clone());
         Ok(AssumedRole { issued, arn, id: session_id, source_identity })
     }
 

@@ -1,7 +1,7 @@
 //! What a call asks for: how long, limited by which policies, with which tags. Bounds and errors are Amazon's.
 
 use super::super::call::Parameters;
-use super::super::caller::TRANSITIVE;
+use super::super::caller::TRANSITIVE_TAG_KEYS;
 use super::super::response::ApiError;
 use std::ops::RangeInclusive;
 use tenfour_access::{Context, Policy};
@@ -32,12 +32,12 @@ pub fn name<'a>(
     length: RangeInclusive<usize>,
 ) -> Result<&'a str, ApiError> {
     let value = parameters.required(parameter)?;
-    let is_known = |character: char| character.is_ascii_alphanumeric() || "_+=,.@-".contains(character);
+    let is_allowed = |character: char| character.is_ascii_alphanumeric() || "_+=,.@-".contains(character);
     if !length.contains(&value.len()) {
         let constraint = format!("Member must have length between {} and {}", length.start(), length.end());
         return Err(invalid(parameter, value, &constraint));
     }
-    match value.chars().all(is_known) {
+    match value.chars().all(is_allowed) {
         true => Ok(value),
         false => {
             Err(invalid(parameter, value, "Member must satisfy regular expression pattern: [\\w+=,.@-]*"))
@@ -131,7 +131,7 @@ impl SessionTags {
             context.add("aws:TagKeys", key.clone());
         }
         for key in &self.transitive {
-            context.add(TRANSITIVE, key.clone());
+            context.add(TRANSITIVE_TAG_KEYS, key.clone());
         }
     }
 
@@ -146,7 +146,7 @@ impl SessionTags {
             return Err(ApiError::new("InvalidParameterValue", 400, text));
         }
         let requested = self.all.iter().map(|(key, value)| (format!("{PRINCIPAL_TAG}{key}"), value.clone()));
-        let transitive = self.transitive.iter().map(|key| (TRANSITIVE.to_owned(), key.clone()));
+        let transitive = self.transitive.iter().map(|key| (TRANSITIVE_TAG_KEYS.to_owned(), key.clone()));
         Ok(inherited.iter().cloned().chain(requested).chain(transitive).collect())
     }
 }
@@ -154,14 +154,14 @@ impl SessionTags {
 /// What a session hands on to one that it begins: who began it all, and the tags that are named for it.
 pub fn inherited(context: &[(String, String)]) -> Vec<(String, String)> {
     let transitive: Vec<&str> =
-        context.iter().filter(|(name, _)| name == TRANSITIVE).map(|(_, key)| key.as_str()).collect();
-    let is_handed_on = |name: &str| {
+        context.iter().filter(|(name, _)| name == TRANSITIVE_TAG_KEYS).map(|(_, key)| key.as_str()).collect();
+    let is_inherited = |name: &str| {
         let tag = name.strip_prefix(PRINCIPAL_TAG);
-        name == TRANSITIVE
+        name == TRANSITIVE_TAG_KEYS
             || name == SOURCE_IDENTITY
             || tag.is_some_and(|tag| transitive.iter().any(|key| key.eq_ignore_ascii_case(tag)))
     };
-    context.iter().filter(|(name, _)| is_handed_on(name)).cloned().collect()
+    context.iter().filter(|(name, _)| is_inherited(name)).cloned().collect()
 }
 
 #[cfg(test)]
@@ -201,11 +201,11 @@ mod tests {
         ]));
         let mut session = tags.unwrap().session_tags(&[]).unwrap();
         session.push((SOURCE_IDENTITY.to_owned(), "me".to_owned()));
-        let handed_on = inherited(&session);
-        let names: Vec<&str> = handed_on.iter().map(|(name, _)| name.as_str()).collect();
-        assert_eq!(names, ["aws:PrincipalTag/Team", TRANSITIVE, SOURCE_IDENTITY]);
+        let inherited_keys = inherited(&session);
+        let names: Vec<&str> = inherited_keys.iter().map(|(name, _)| name.as_str()).collect();
+        assert_eq!(names, ["aws:PrincipalTag/Team", TRANSITIVE_TAG_KEYS, SOURCE_IDENTITY]);
         let conflicting = SessionTags { all: vec![("TEAM".into(), "b".into())], transitive: Vec::new() };
-        assert_eq!(conflicting.session_tags(&handed_on).unwrap_err().code(), "InvalidParameterValue");
+        assert_eq!(conflicting.session_tags(&inherited_keys).unwrap_err().code(), "InvalidParameterValue");
         for tags in [("aws:a", "b"), ("", "b")] {
             let tags = SessionTags { all: vec![(tags.0.into(), tags.1.into())], transitive: Vec::new() };
             assert!(tags.validated().is_err());

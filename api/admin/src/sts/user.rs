@@ -55,8 +55,9 @@ pub async fn session(api: &Api, call: &Call) -> Result<Xml, ApiError> {
     let (config, keys) = issue::latest_config_and_keys(api.backend()).await?;
     let secret_digest = keys.digest(requester.secret_key());
     let of = SessionSubject::User { access_key: requester.access_key.clone(), secret_digest };
-    let requested = CredentialsRequest { subject: of, seconds, policies: Vec::new(), context: Vec::new() };
-    Ok(Xml::default().element("Credentials", issue::issue(&config, &keys, requested)?.credentials))
+    let credentials_request =
+        CredentialsRequest { subject: of, seconds, policies: Vec::new(), context: Vec::new() };
+    Ok(Xml::default().element("Credentials", issue::issue(&config, &keys, credentials_request)?.credentials))
 }
 
 /// `GetFederationToken`: somebody else, who may do what the user may and the call's policies allow.

@@ -25,7 +25,7 @@ const TOKEN_METADATA_CLAIMS: [&str; 7] = ["iss", "exp", "iat", "nbf", "jti", "az
 
 /// `AssumeRoleWithWebIdentity`. Nobody signs it: the token says who asks.
 pub async fn assume_role(api: &Api, call: &Call) -> Result<Xml, ApiError> {
-    let mut options = SessionRequest::from_parameters(&call.parameters)?;
+    let mut request = SessionRequest::from_parameters(&call.parameters)?;
     let token = call.parameters.required("WebIdentityToken")?;
     let issuer = oidc::issuer(token).ok_or_else(|| invalid(oidc::INVALID_JWT_MESSAGE))?;
     // Anybody can ask that: the metadata service is not asked for each.
@@ -42,12 +42,12 @@ pub async fn assume_role(api: &Api, call: &Call) -> Result<Xml, ApiError> {
         return Err(unknown());
     }
 
-    (options.tags, options.source_identity) = session_attributes(&claims)?;
+    (request.tags, request.source_identity) = session_attributes(&claims)?;
     let (name, arn) = (trusted.name.as_str(), trusted.arn());
     let subject = claim_strings(claims.get("sub")).concat();
-    let known = conditions(name, &claims);
+    let condition_keys = conditions(name, &claims);
     let mut context = call.context.clone();
-    for (key, value) in &known {
+    for (key, value) in &condition_keys {
         context.add(key, value.clone());
     }
     let identity = Identity {
@@ -59,11 +59,11 @@ pub async fn assume_role(api: &Api, call: &Call) -> Result<Xml, ApiError> {
     };
     // These the session keeps: its role's policies may ask about them, or name a folder by them.
     let kept = SESSION_CLAIMS.map(|claim| format!("{name}:{claim}"));
-    options.inherited = known.into_iter().filter(|(key, _)| kept.contains(key)).collect();
-    options.inherited.push(("aws:FederatedProvider".to_owned(), arn.clone()));
+    request.inherited = condition_keys.into_iter().filter(|(key, _)| kept.contains(key)).collect();
+    request.inherited.push(("aws:FederatedProvider".to_owned(), arn.clone()));
     let action = "sts:AssumeRoleWithWebIdentity";
-    let assuming = RoleCaller { call, identity: &identity, context, action, is_chained: false };
-    let assumed = assuming.assume(&config, &keys, &options)?;
+    let role_caller = RoleCaller { call, identity: &identity, context, action, is_chained: false };
+    let assumed = role_caller.assume(&config, &keys, &request)?;
     let audience = audiences(&claims).into_iter().find(|audience| trusted.client_ids.contains(*audience));
     let response = assumed.to_xml().text("SubjectFromWebIdentityToken", subject);
     Ok(response.optional_text("Audience", audience).text("Provider", arn))
@@ -88,9 +88,9 @@ fn to_api_error(error: TokenError) -> ApiError {
 
 /// The claims as condition keys: `id.example/realm:sub`. Of the audience it is the party that asked for the token, where the token names one.
 fn conditions(name: &str, claims: &Claims) -> Vec<(String, String)> {
-    let mut known = Vec::new();
+    let mut condition_keys = Vec::new();
     let mut add = |claim: &str, values: Vec<String>| {
-        known.extend(values.into_iter().map(|value| (format!("{name}:{claim}"), value)));
+        condition_keys.extend(values.into_iter().map(|value| (format!("{name}:{claim}"), value)));
     };
     let owned = |values: Vec<&str>| values.into_iter().map(str::to_owned).collect();
     add("aud", owned(audiences(claims)));
@@ -105,7 +105,7 @@ fn conditions(name: &str, claims: &Claims) -> Vec<(String, String)> {
         };
         add(claim, values);
     }
-    known
+    condition_keys
 }
 
 /// The session's tags and its source identity, which a provider puts into its tokens.

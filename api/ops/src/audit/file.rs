@@ -42,8 +42,9 @@ impl LogFile {
 
     /// Writes lines whole, or none of them.
     pub(super) fn write(&mut self, lines: &[u8]) -> io::Result<()> {
-        let is_current =
-            |open: &OpenFile| std::fs::metadata(&self.target.path).is_ok_and(|found| id(&found) == open.id);
+        let is_current = |open: &OpenFile| {
+            std::fs::metadata(&self.target.path).is_ok_and(|metadata| id(&metadata) == open.id)
+        };
         let mut open = match self.open.take().filter(is_current) {
             Some(open) => open,
             None => OpenFile::open(&self.target)?,
@@ -79,16 +80,16 @@ impl FileTarget {
 impl OpenFile {
     fn open(FileTarget { path, rotate_bytes, .. }: &FileTarget) -> io::Result<Self> {
         let file = OpenOptions::new().append(true).create(true).mode(MODE).open(path)?;
-        let found = file.metadata()?;
+        let metadata = file.metadata()?;
         // A pipe has no size, and `/dev/stdout` is a link to somebody else's file.
         let is_regular_file = std::fs::symlink_metadata(path)?.is_file();
         let rotate_at = if is_regular_file && *rotate_bytes > 0 { *rotate_bytes } else { u64::MAX };
-        Ok(Self { file, bytes: found.len(), id: id(&found), rotate_at })
+        Ok(Self { file, bytes: metadata.len(), id: id(&metadata), rotate_at })
     }
 }
 
-fn id(found: &std::fs::Metadata) -> (u64, u64) {
-    (found.dev(), found.ino())
+fn id(metadata: &std::fs::Metadata) -> (u64, u64) {
+    (metadata.dev(), metadata.ino())
 }
 
 /// Moves the file and its predecessors on by one; the last falls out.

@@ -175,10 +175,10 @@ impl AuditLog {
 
     /// Lines that were written, and dropped, by the names of their counters.
     pub fn counters(&self) -> Vec<(String, u64)> {
-        let of_log = self.log.iter().flat_map(|log| {
+        let log_counters = self.log.iter().flat_map(|log| {
             [("audit_lines", &log.queue.written), ("audit_lines_dropped", &log.queue.dropped)]
         });
-        let all = of_log.chain([("bucket_log_lines_dropped", &*self.bucket_lines_dropped)]);
+        let all = log_counters.chain([("bucket_log_lines_dropped", &*self.bucket_lines_dropped)]);
         all.map(|(name, count)| (name.to_owned(), count.load(Ordering::Relaxed))).collect()
     }
 

@@ -41,8 +41,8 @@ impl RecentRequests {
     /// Remembers a request, in place of the oldest when there are many. Who merely looks at the cluster would soon see nothing else: that is left out.
     pub(super) fn push(&self, record: &Record<'_>) {
         // Below a domain for buckets, such a path is an object's: that is an action of S3.
-        let is_of_cluster = record.verdict.is_none_or(|verdict| verdict.action.starts_with("tenfour:"));
-        if is_of_cluster
+        let is_admin_request = record.verdict.is_none_or(|verdict| verdict.action.starts_with("tenfour:"));
+        if is_admin_request
             && record.method == "GET"
             && record.status == Some(200)
             && record.path.starts_with("/-/")

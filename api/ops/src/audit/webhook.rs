@@ -89,7 +89,7 @@ mod tests {
     /// Takes lists of up to so many bytes, if any.
     async fn mock_server(max_bytes: Option<usize>) -> (WebhookSink, ReceivedBodies) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let posts = WebhookSink::new(&format!("http://{}/", listener.local_addr().unwrap()), None).unwrap();
+        let sink = WebhookSink::new(&format!("http://{}/", listener.local_addr().unwrap()), None).unwrap();
         let received = ReceivedBodies::default();
         let recorded = received.clone();
         tokio::spawn(async move {
@@ -107,7 +107,7 @@ mod tests {
                 stream.write_all(response.as_bytes()).await.unwrap();
             }
         });
-        (posts, received)
+        (sink, received)
     }
 
     async fn body(stream: &mut TcpStream) -> String {
@@ -127,12 +127,12 @@ mod tests {
 
     #[tokio::test]
     async fn large_batches_are_split_and_oversized_lines_dropped() {
-        let (mut posts, received) = mock_server(Some(20)).await;
+        let (mut sink, received) = mock_server(Some(20)).await;
         let long = format!("\"{}\"\n", "x".repeat(30));
         let lines = ["1\n".repeat(20), long.clone(), "2\n".to_owned()].concat();
         let (mut rest, mut rejected) = (lines.as_bytes(), Vec::new());
         while !rest.is_empty() {
-            let bytes = match posts.send(rest).await.unwrap() {
+            let bytes = match sink.send(rest).await.unwrap() {
                 WriteOutcome::Written(bytes) => bytes,
                 WriteOutcome::Rejected(bytes) => {
                     rejected.extend_from_slice(&rest[..bytes]);
@@ -149,9 +149,9 @@ mod tests {
 
     #[tokio::test]
     async fn nothing_is_dropped_while_the_target_rejects_everything() {
-        let (mut posts, _) = mock_server(None).await;
+        let (mut sink, _) = mock_server(None).await;
         for _ in 0..3 {
-            assert!(posts.send(b"1\n2\n3\n").await.is_err());
+            assert!(sink.send(b"1\n2\n3\n").await.is_err());
         }
     }
 

@@ -75,9 +75,9 @@ impl Sink {
                 let sent = timeout(SEND_TIMEOUT.scaled(), syslog.send(&line)).await;
                 let sent = sent.map_err(|_| WriteError::SyslogTimeout)?;
                 let bytes = lines.len().min(end + 1);
-                let done =
+                let to_outcome =
                     |fits| if fits { WriteOutcome::Written(bytes) } else { WriteOutcome::Rejected(bytes) };
-                Ok(done(sent?))
+                Ok(to_outcome(sent?))
             }
             Self::Webhook(webhook) => {
                 let sent = timeout(SEND_TIMEOUT.scaled(), webhook.send(lines)).await;
@@ -105,8 +105,8 @@ impl Writer {
         while let Some(mut lines) = self.queue.take().await {
             while !lines.is_empty() {
                 match self.sink.write(&lines).await {
-                    Ok(done) => {
-                        let (bytes, counter) = match done {
+                    Ok(outcome) => {
+                        let (bytes, counter) = match outcome {
                             WriteOutcome::Written(bytes) => (bytes, &self.queue.written),
                             WriteOutcome::Rejected(bytes) => (bytes, &self.queue.dropped),
                         };

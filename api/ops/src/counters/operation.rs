@@ -247,8 +247,6 @@ mod tests {
 
     #[test]
     fn all_operations_are_in_discriminant_order() {
-        assert!(
-            Operation::ALL.iter().enumerate().all(|(resource, operation)| *operation as usize == resource)
-        );
+        assert!(Operation::ALL.iter().enumerate().all(|(index, operation)| *operation as usize == index));
     }
 }

@@ -36,7 +36,7 @@ const TRANSPORT_NAMES: [&str; 3] = ["http", "http+verbs", "rdma"];
 #[derive(Debug)]
 pub struct RequestCounters {
     /// By operation, end and carrier.
-    record: Box<[Histogram]>,
+    latencies: Box<[Histogram]>,
     /// By operation and carrier.
     flows: Box<[TrafficCounters]>,
     errors: NamedCounters<AtomicU64>,
@@ -89,7 +89,7 @@ impl Default for RequestCounters {
     fn default() -> Self {
         let operations = Operation::ALL.len();
         Self {
-            record: (0..operations * STATUS_CLASSES.len() * TRANSPORT_NAMES.len())
+            latencies: (0..operations * STATUS_CLASSES.len() * TRANSPORT_NAMES.len())
                 .map(|_| Histogram::default())
                 .collect(),
             flows: (0..operations * TRANSPORT_NAMES.len()).map(|_| TrafficCounters::default()).collect(),
@@ -118,12 +118,13 @@ impl RequestCounters {
     }
 
     /// Counts a request. `about` tells more of one that took long.
-    pub fn record(&self, completed: &CompletedRequest<'_>, describe: impl FnOnce() -> SlowRequest) {
+    pub fn latencies(&self, completed: &CompletedRequest<'_>, describe: impl FnOnce() -> SlowRequest) {
         let (operation, transport) = (completed.operation as usize, completed.transport as usize);
-        let end =
+        let status_class =
             completed.status.map_or(0, |status| usize::from(status / 100).min(STATUS_CLASSES.len() - 1));
-        if let Some(times) =
-            self.record.get((operation * STATUS_CLASSES.len() + end) * TRANSPORT_NAMES.len() + transport)
+        if let Some(times) = self
+            .latencies
+            .get((operation * STATUS_CLASSES.len() + status_class) * TRANSPORT_NAMES.len() + transport)
         {
             times.record(completed.duration);
         }
@@ -162,24 +163,24 @@ impl RequestCounters {
     pub fn metrics(&self) -> RequestMetrics {
         let load = |value: &AtomicU64| value.load(Ordering::Relaxed);
         let mut metrics = RequestMetrics::default();
-        for (place, times) in self.record.iter().enumerate() {
+        for (index, times) in self.latencies.iter().enumerate() {
             let times = times.snapshot();
-            let (rest, carrier) = (place / TRANSPORT_NAMES.len(), place % TRANSPORT_NAMES.len());
+            let (rest, transport_index) = (index / TRANSPORT_NAMES.len(), index % TRANSPORT_NAMES.len());
             if times.count() > 0 {
                 let operation = Operation::ALL[rest / STATUS_CLASSES.len()].name();
                 let (status, transport) = (
                     STATUS_CLASSES[rest % STATUS_CLASSES.len()].to_owned(),
-                    TRANSPORT_NAMES[carrier].to_owned(),
+                    TRANSPORT_NAMES[transport_index].to_owned(),
                 );
                 metrics.requests.push(RequestLatency { operation, status, transport, times });
             }
         }
-        for (place, flow) in self.flows.iter().enumerate() {
+        for (index, flow) in self.flows.iter().enumerate() {
             let (first_byte, received, sent) =
                 (flow.first_byte.snapshot(), load(&flow.received), load(&flow.sent));
             if first_byte.count() + received + sent > 0 {
-                let operation = Operation::ALL[place / TRANSPORT_NAMES.len()].name();
-                let transport = TRANSPORT_NAMES[place % TRANSPORT_NAMES.len()].to_owned();
+                let operation = Operation::ALL[index / TRANSPORT_NAMES.len()].name();
+                let transport = TRANSPORT_NAMES[index % TRANSPORT_NAMES.len()].to_owned();
                 metrics.flows.push(RequestTraffic { operation, transport, first_byte, received, sent });
             }
         }
@@ -314,7 +315,7 @@ mod tests {
     #[test]
     fn requests_are_counted_by_operation_status_and_transport() {
         let requests = RequestCounters::default();
-        let count = |completed: CompletedRequest<'_>| requests.record(&completed, SlowRequest::default);
+        let count = |completed: CompletedRequest<'_>| requests.latencies(&completed, SlowRequest::default);
         count(GET);
         count(GET);
         count(CompletedRequest { status: Some(404), error: Some("NoSuchKey"), ..GET });
@@ -358,7 +359,7 @@ mod tests {
         assert!(!requests.has_bucket_counters() && requests.bucket("a", |_| true).is_none());
         requests.set_bucket_limit(1);
         let bucket = requests.bucket("a\"b", |_| true).unwrap();
-        requests.record(
+        requests.latencies(
             &CompletedRequest { bucket: Some(&bucket), status: Some(500), ..GET },
             SlowRequest::default,
         );

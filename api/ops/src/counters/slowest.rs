@@ -72,8 +72,8 @@ impl SlowRequestLog {
         let mut windows = self.windows.lock();
         self.rotate(&mut windows, now);
         let [current, _] = &mut *windows;
-        let place = current.partition_point(|other| other.seconds >= request.seconds);
-        current.insert(place, request);
+        let position = current.partition_point(|other| other.seconds >= request.seconds);
+        current.insert(position, request);
         current.truncate(KEPT_PER_MINUTE);
         let threshold_micros =
             current.last().filter(|_| current.len() == KEPT_PER_MINUTE).map_or(0.0, |last| last.seconds);

@@ -55,12 +55,12 @@ impl WriteEncryption {
         access: &AccessRequest,
         requested: Option<EncryptionRequest>,
     ) -> Result<Self, OpError> {
-        let mut encrypting = Self::generate(backend, access.bucket(), requested).await?;
-        if let Some((_, encryption)) = &encrypting.data_key {
+        let mut write_encryption = Self::generate(backend, access.bucket(), requested).await?;
+        if let Some((_, encryption)) = &write_encryption.data_key {
             let key_use = KeyUse::authorise(backend, access, encryption, permission::WRITE_ACTIONS).await?;
-            encrypting.key_use = Some(key_use);
+            write_encryption.key_use = Some(key_use);
         }
-        Ok(encrypting)
+        Ok(write_encryption)
     }
 
     /// An object that the gateway itself stores, as its bucket asks for it.
@@ -87,13 +87,13 @@ impl WriteEncryption {
                 }
             }
         };
-        let made = backend.keys().generate_data_key(&config, &requested).await?;
+        let data_key = backend.keys().generate_data_key(&config, &requested).await?;
         let (customer, key_name) = match requested {
             EncryptionRequest::S3 => (None, None),
             EncryptionRequest::Kms { key_id, .. } => (None, key_id),
             EncryptionRequest::Customer(key) => (Some(key), None),
         };
-        Ok(Self { data_key: Some(made), customer, key_name, applied_default, key_use: None })
+        Ok(Self { data_key: Some(data_key), customer, key_name, applied_default, key_use: None })
     }
 
     /// A part of an upload that was begun with these headers.
@@ -236,11 +236,11 @@ pub enum ReadScope {
 pub async fn unlock(
     backend: &dyn Backend,
     access: &AccessRequest,
-    reading: &mut OpenObject,
+    object: &mut OpenObject,
     customer: Option<&CustomerKey>,
     scope: ReadScope,
 ) -> Result<(), OpError> {
-    let encryption = reading.attributes.encryption.as_deref();
+    let encryption = object.attributes.encryption.as_deref();
     let is_customer = encryption.is_some_and(|encryption| encryption.kind == EncryptionKind::Customer);
     if customer.is_some() && !is_customer {
         let text = "The encryption parameters are not applicable to this object.";
@@ -251,7 +251,7 @@ pub async fn unlock(
         ReadScope::Bytes => {
             permission::admit(backend, access, encryption, permission::READ_ACTIONS).await?;
             let key = backend.keys().unwrap_data_key(&backend.config(), encryption, customer).await?;
-            reading.body.unlock(key);
+            object.body.unlock(key);
         }
         _ if is_customer => {
             drop(backend.keys().unwrap_data_key(&backend.config(), encryption, customer).await?)

@@ -85,9 +85,9 @@ impl Authorise for EncryptionGuard<'_> {
         let mut has_changed = self.applied_default.is_some_and(|applied_default| {
             Rule::from_settings(&config.settings_of(bucket.id)) != *applied_default
         });
-        if let Some((used, encryption)) = self.key {
-            used.check(config, encryption)?;
-            has_changed |= used.is_key_unusable(config, encryption);
+        if let Some((key_use, encryption)) = self.key {
+            key_use.check(config, encryption)?;
+            has_changed |= key_use.is_key_unusable(config, encryption);
         }
         if has_changed {
             self.has_changed.store(true, Ordering::Relaxed);
@@ -133,11 +133,11 @@ mod tests {
     fn write_with_stale_default_is_rejected() {
         let mut config = Config::default();
         let (none, s3) = (None, Some(Rule::default()));
-        let inner = EncryptionGuard::new(&AllowAll, Some(&none), None);
-        assert!(inner.check(&config).is_ok() && !inner.has_changed());
+        let guard = EncryptionGuard::new(&AllowAll, Some(&none), None);
+        assert!(guard.check(&config).is_ok() && !guard.has_changed());
         let documents = [(DOCUMENT.to_owned(), Rule::default().to_text())].into_iter().collect();
         config.settings.insert(BucketId(1), Arc::new(BucketSettings { documents, ..Default::default() }));
-        assert!(inner.check(&config).is_err() && inner.has_changed());
+        assert!(guard.check(&config).is_err() && guard.has_changed());
         assert!(EncryptionGuard::new(&AllowAll, Some(&s3), None).check(&config).is_ok());
         assert!(
             EncryptionGuard::new(&AllowAll, None, None).check(&config).is_ok(),
@@ -148,10 +148,10 @@ mod tests {
     #[test]
     fn write_is_rejected_if_key_is_disabled_meanwhile() {
         let inner = Requester::new("alice", "secret");
-        let used = KeyUse { keys: Arc::default(), requester: inner, actions: WRITE_ACTIONS };
+        let key_use = KeyUse { keys: Arc::default(), requester: inner, actions: WRITE_ACTIONS };
         let (kind, data_key, key_id) = (EncryptionKind::Kms, vec![1], "a".to_owned());
         let encryption = Encryption { kind, data_key, key_id, context: None, bucket_key: false };
-        for (key, is_done, has_changed) in [
+        for (key, is_allowed, has_changed) in [
             ("{\"id\":\"a\"}", true, false),
             ("{\"id\":\"a\",\"state\":\"disabled\"}", false, true),
             ("{\"id\":\"a\",\"restricted\":true}", false, false),
@@ -159,8 +159,12 @@ mod tests {
             let documents = [("key/a".to_owned(), key.to_owned())].into_iter().collect();
             let identities = Arc::new(Identities { documents, ..Identities::default() });
             let config = Config { identities, ..Config::default() };
-            let inner = EncryptionGuard::new(&AllowAll, None, Some((&used, &encryption)));
-            assert_eq!((inner.check(&config).is_ok(), inner.has_changed()), (is_done, has_changed), "{key}");
+            let inner = EncryptionGuard::new(&AllowAll, None, Some((&key_use, &encryption)));
+            assert_eq!(
+                (inner.check(&config).is_ok(), inner.has_changed()),
+                (is_allowed, has_changed),
+                "{key}"
+            );
             assert!(
                 inner.check(&Config::default()).is_ok() && !inner.has_changed(),
                 "what is decided last counts"

@@ -21,21 +21,22 @@ impl RulesCache {
     /// The rules of a bucket with these settings; `None` when it has none.
     pub fn get(&self, bucket: BucketId, settings: &Arc<BucketSettings>) -> Option<Arc<Lifecycle>> {
         let text = settings.documents.get(DOCUMENT)?;
-        let mut known = self.0.lock();
-        if let Some((read, rules)) = known.get_mut(&bucket)
-            && (Arc::ptr_eq(read, settings) || read.documents.get(DOCUMENT) == Some(text))
+        let mut cache = self.0.lock();
+        if let Some((cached_settings, rules)) = cache.get_mut(&bucket)
+            && (Arc::ptr_eq(cached_settings, settings)
+                || cached_settings.documents.get(DOCUMENT) == Some(text))
         {
-            *read = Arc::clone(settings);
+            *cached_settings = Arc::clone(settings);
             return Some(Arc::clone(rules));
         }
         let Some(rules) = Lifecycle::from_text(text).map(Arc::new) else {
             tracing::error!(%bucket, "failed to parse the bucket's lifecycle rules; nothing in it will expire");
             return None;
         };
-        if known.len() >= CACHED_BUCKETS_MAX {
-            known.clear();
+        if cache.len() >= CACHED_BUCKETS_MAX {
+            cache.clear();
         }
-        known.insert(bucket, (Arc::clone(settings), Arc::clone(&rules)));
+        cache.insert(bucket, (Arc::clone(settings), Arc::clone(&rules)));
         Some(rules)
     }
 }
@@ -53,11 +54,11 @@ mod tests {
             let documents = BTreeMap::from([(DOCUMENT.to_owned(), text)]);
             Arc::new(BucketSettings { documents, ..BucketSettings::default() })
         };
-        let (known, bucket) = (RulesCache::default(), BucketId(1));
-        let first = known.get(bucket, &with("a")).expect("rules");
-        let same = known.get(bucket, &with("a")).expect("rules");
+        let (cache, bucket) = (RulesCache::default(), BucketId(1));
+        let first = cache.get(bucket, &with("a")).expect("rules");
+        let same = cache.get(bucket, &with("a")).expect("rules");
         assert!(Arc::ptr_eq(&first, &same));
-        assert_eq!(known.get(bucket, &with("b")).expect("rules").rules[0].id, "b");
-        assert!(known.get(bucket, &Arc::default()).is_none());
+        assert_eq!(cache.get(bucket, &with("b")).expect("rules").rules[0].id, "b");
+        assert!(cache.get(bucket, &Arc::default()).is_none());
     }
 }

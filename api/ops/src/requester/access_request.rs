@@ -39,9 +39,9 @@ struct AccessDetails {
     key: Option<String>,
     resource: String,
     /// Condition keys that the operation knows, and the head of the request does not say.
-    facts: Vec<(String, String)>,
+    extra_keys: Vec<(String, String)>,
     /// Prefixes, in lower case, of the condition keys that must not come from the head of the request.
-    ignored: &'static [&'static str],
+    ignored_prefixes: &'static [&'static str],
     object: ObjectState,
     /// The canonical id of whoever initiated the multipart upload that the request is for.
     initiator: Option<String>,
@@ -78,7 +78,7 @@ impl AccessRequest {
 
     /// The same, of a request of which this is known.
     pub fn with_arrival(self, arrival: Option<&RequestContext>) -> Self {
-        Self { requester: self.requester.with_arrival(arrival), ..self }
+        Self { requester: self.requester.with_request_context(arrival), ..self }
     }
 
     /// The same, for another object of the request, which gets its own line in the audit log.
@@ -112,12 +112,12 @@ impl AccessRequest {
     }
 
     /// The same, with condition keys that the head of the request does not say.
-    pub fn with_condition_keys(&self, facts: Vec<(String, String)>) -> Self {
-        if facts.is_empty() {
+    pub fn with_condition_keys(&self, extra_keys: Vec<(String, String)>) -> Self {
+        if extra_keys.is_empty() {
             return self.clone();
         }
         self.with_details(AccessDetails {
-            facts: [&self.details.facts[..], &facts].concat(),
+            extra_keys: [&self.details.extra_keys[..], &extra_keys].concat(),
             ..self.details.copy()
         })
     }
@@ -127,13 +127,13 @@ impl AccessRequest {
     pub fn replacing_condition_keys(
         &self,
         ignored: &'static [&'static str],
-        facts: Vec<ConditionValue>,
+        extra_keys: Vec<ConditionValue>,
     ) -> Self {
         let kept =
-            self.details.facts.iter().filter(|(key, _)| !has_prefix(&key.to_ascii_lowercase(), ignored));
+            self.details.extra_keys.iter().filter(|(key, _)| !has_prefix(&key.to_ascii_lowercase(), ignored));
         self.with_details(AccessDetails {
-            ignored,
-            facts: kept.cloned().chain(facts).collect(),
+            ignored_prefixes: ignored,
+            extra_keys: kept.cloned().chain(extra_keys).collect(),
             ..self.details.copy()
         })
     }
@@ -337,20 +337,22 @@ impl AccessRequest {
     }
 
     fn context(&self, config: &Config, identity: &Arc<Identity>) -> Arc<Context> {
-        let mut known = self.details.context.lock();
-        if let Some((_, context)) = known.as_ref().filter(|(of, _)| Arc::ptr_eq(of, identity)) {
+        let mut cached = self.details.context.lock();
+        if let Some((_, context)) =
+            cached.as_ref().filter(|(cached_identity, _)| Arc::ptr_eq(cached_identity, identity))
+        {
             return context.clone();
         }
         let mut context = self.requester.context(config, identity);
         // What the operation knows counts, not what the head says beside it.
-        context.retain(|key| !has_prefix(key, self.details.ignored));
-        overwrite(&mut context, &self.details.facts);
+        context.retain(|key| !has_prefix(key, self.details.ignored_prefixes));
+        overwrite(&mut context, &self.details.extra_keys);
         context.retain(|key| condition_keys::applies_to(key, self.details.main_action));
         for (name, value) in self.object_attributes().iter().flat_map(|object| &object.tags) {
             context.add(&format!("s3:ExistingObjectTag/{name}"), &**value);
         }
         let context = Arc::new(context);
-        *known = Some((identity.clone(), context.clone()));
+        *cached = Some((identity.clone(), context.clone()));
         context
     }
 }
@@ -362,8 +364,8 @@ impl AccessDetails {
             main_action: self.main_action,
             key: self.key.clone(),
             resource: self.resource.clone(),
-            facts: self.facts.clone(),
-            ignored: self.ignored,
+            extra_keys: self.extra_keys.clone(),
+            ignored_prefixes: self.ignored_prefixes,
             object: self.object.clone(),
             initiator: self.initiator.clone(),
             prerequisite: self.prerequisite.clone(),

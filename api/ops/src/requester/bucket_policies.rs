@@ -82,7 +82,7 @@ mod tests {
 
     #[test]
     fn public_access_is_blocked_until_block_is_removed() {
-        let of = |text: Option<&str>| {
+        let parse = |text: Option<&str>| {
             let documents =
                 text.map(|text| (PUBLIC_ACCESS.to_owned(), text.to_owned())).into_iter().collect();
             PublicAccess::from_settings(&BucketSettings { documents, ..BucketSettings::default() })
@@ -93,15 +93,15 @@ mod tests {
             blocks_policy: true,
             restricts_public: true,
         };
-        assert_eq!(of(None), all);
+        assert_eq!(parse(None), all);
         let none = PublicAccess {
             blocks_acls: false,
             ignores_acls: false,
             blocks_policy: false,
             restricts_public: false,
         };
-        assert_eq!(of(Some("")), none);
+        assert_eq!(parse(Some("")), none);
         let text = "<BlockPublicAcls>false</BlockPublicAcls><BlockPublicPolicy>true</BlockPublicPolicy>";
-        assert_eq!(of(Some(text)), PublicAccess { blocks_policy: true, ..none });
+        assert_eq!(parse(Some(text)), PublicAccess { blocks_policy: true, ..none });
     }
 }

@@ -120,11 +120,11 @@ impl Tracer {
 
     /// Spans that the collector has taken, and that were dropped, by the names of their counters.
     pub fn metrics(&self) -> Vec<(String, u64)> {
-        let of = |shared: &Arc<Shared>| {
+        let counters_of = |shared: &Arc<Shared>| {
             [("trace_spans", &shared.sent), ("trace_spans_dropped", &shared.dropped)]
                 .map(|(name, count)| (name.to_owned(), count.load(Ordering::Relaxed)))
         };
-        self.0.iter().flat_map(of).collect()
+        self.0.iter().flat_map(counters_of).collect()
     }
 }
 

@@ -68,8 +68,8 @@ pub(super) fn spans(trace: &Trace, finished: &FinishedRequest) -> Vec<Value> {
         let reason = if finished.status.is_none() { "the client disconnected" } else { "" };
         request["status"] = json!({"code": ERROR, "message": reason});
     }
-    let waits = trace.children.lock();
-    let waited = waits.iter().map(|wait| {
+    let children = trace.children.lock();
+    let child_spans = children.iter().map(|wait| {
         let ChildSpan { name, started, duration, shard, error } = wait;
         let kind = if shard.is_some() { CLIENT } else { INTERNAL };
         let from = started.saturating_duration_since(trace.started);
@@ -87,7 +87,7 @@ pub(super) fn spans(trace: &Trace, finished: &FinishedRequest) -> Vec<Value> {
         }
         child
     });
-    std::iter::once(request).chain(waited).collect()
+    std::iter::once(request).chain(child_spans).collect()
 }
 
 /// What is posted.

@@ -65,12 +65,12 @@ impl Pull {
     async fn post_reads(&mut self) -> Result<(), TransferError> {
         while self.reads.len() < CHUNKS_OPEN_MAX && self.remaining > 0 {
             let bytes = usize::try_from(self.remaining).unwrap_or(usize::MAX).min(CHUNK_BYTES);
-            let lender = self.connection.lender();
-            let (buffer, permit) = match lender.try_lease(bytes) {
+            let allocator = self.connection.allocator();
+            let (buffer, permit) = match allocator.try_lease(bytes) {
                 Some(connection) => connection,
                 None if !self.reads.is_empty() => return Ok(()),
                 None => {
-                    let leased = lender.lease(bytes).await;
+                    let leased = allocator.lease(bytes).await;
                     leased.map_err(|_| TransferError::Exhausted("no registered memory is available"))?
                 }
             };

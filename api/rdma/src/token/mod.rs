@@ -169,11 +169,11 @@ enum Device {
     Closed,
     Failed(Instant, String),
     /// Since when it was not looked at.
-    Open(Arc<Open>, Instant),
+    OpenDevice(Arc<OpenDevice>, Instant),
 }
 
 /// The device, and what users have of it.
-struct Open {
+struct OpenDevice {
     domain: ForeignDomain,
     users: ConnectedUsers,
 }
@@ -211,13 +211,13 @@ impl TokenService {
     }
 
     /// The device, opened now if it is not yet.
-    async fn open_device(&self) -> Result<Arc<Open>, TransferError> {
+    async fn open_device(&self) -> Result<Arc<OpenDevice>, TransferError> {
         if let Some(reason) = self.unavailable_reason() {
             return Err(TransferError::NotSupported(reason));
         }
         let mut device = self.device.lock().await;
         // A card that recovers takes its device away, and brings another.
-        if let Device::Open(open, checked_at) = &mut *device
+        if let Device::OpenDevice(open, checked_at) = &mut *device
             && checked_at.elapsed() >= DEVICE_CHECK_INTERVAL
         {
             *checked_at = Instant::now();
@@ -227,7 +227,7 @@ impl TokenService {
             }
         }
         match &*device {
-            Device::Open(open, _) => return Ok(open.clone()),
+            Device::OpenDevice(open, _) => return Ok(open.clone()),
             Device::Failed(at, reason) if at.elapsed() < REOPEN_INTERVAL => {
                 return Err(TransferError::NotSupported(reason.clone()));
             }
@@ -241,13 +241,13 @@ impl TokenService {
         };
         // Registering memory takes its time.
         let opening = tokio::task::spawn_blocking(|| ForeignDomain::open(config));
-        let open_device = opening.await.map_err(|error| error.to_string());
-        match open_device.and_then(|open_device| open_device.map_err(|error| error.to_string())) {
+        let opened = opening.await.map_err(|error| error.to_string());
+        match opened.and_then(|opened| opened.map_err(|error| error.to_string())) {
             Ok(domain) => {
                 *self.pool.lock() = Some(domain.pool().clone());
                 let users = ConnectedUsers::new(user_share_units(domain.pool()));
-                let open = Arc::new(Open { domain, users });
-                *device = Device::Open(open.clone(), Instant::now());
+                let open = Arc::new(OpenDevice { domain, users });
+                *device = Device::OpenDevice(open.clone(), Instant::now());
                 Ok(open)
             }
             Err(error) => {
@@ -264,11 +264,12 @@ impl TokenService {
     /// Connects a client's queue pair, for many transfers of this user.
     pub async fn connect(&self, owner: &str, request: &Connect) -> Result<Connected, TransferError> {
         let open = self.open_device().await?;
-        let (member, place) = (open.join(owner)?, self.sessions.acquire_permit()?);
+        let (user_connection, permit) = (open.join(owner)?, self.sessions.acquire_permit()?);
         let pair = open.domain.queue_pair(Admits::None, Some(&request.queue_pair.gid))?;
         pair.connect(peer(&request.queue_pair, request.queue_pair.number, request.psn)?).await?;
-        let (local, lender) = (pair.local(), open.lender(&member));
-        let session = self.sessions.add_connection(Connection::new(owner, pair, lender, member, place));
+        let (local, allocator) = (pair.local(), open.allocator(&user_connection));
+        let session =
+            self.sessions.add_connection(Connection::new(owner, pair, allocator, user_connection, permit));
         Ok(Connected { session, queue_pair: pair_token(&local), psn: Psn::new(local.psn) })
     }
 
@@ -299,7 +300,7 @@ impl TokenService {
             return Err(TransferError::NotSupported(text.to_owned()));
         }
         let open = self.open_device().await?;
-        let (member, place) = (open.join(owner)?, self.sessions.acquire_permit()?);
+        let (user_connection, permit) = (open.join(owner)?, self.sessions.acquire_permit()?);
         let target = DynamicTarget { number, key: self.config.dc_key, gid, lid };
         let pair = open.domain.reach(&target).await.map_err(|error| match error {
             // The client may be in a network that this device is not in.
@@ -308,8 +309,8 @@ impl TokenService {
             )),
             other => other.into(),
         })?;
-        let lender = open.lender(&member);
-        Ok(ConnectionGuard::single_use(Connection::new(owner, pair, lender, member, place)))
+        let allocator = open.allocator(&user_connection);
+        Ok(ConnectionGuard::single_use(Connection::new(owner, pair, allocator, user_connection, permit)))
     }
 
     /// The bytes in a client's memory, to be stored. Nothing is read before the first is asked for.
@@ -337,17 +338,17 @@ impl TokenService {
                 format!("The range has {bytes} bytes, but the descriptor's buffer has {}.", memory.bytes);
             return Err(TransferError::Invalid(text).into());
         }
-        outgoing::deliver(sink, bytes, (connection.pair(), memory.remote), connection.lender(), None).await
+        outgoing::deliver(sink, bytes, (connection.pair(), memory.remote), connection.allocator(), None).await
     }
 }
 
-impl Open {
+impl OpenDevice {
     fn join(&self, owner: &str) -> Result<UserConnection, TransferError> {
         self.users.join(owner).ok_or(TransferError::Exhausted("too many connections for this user"))
     }
 
-    fn lender(&self, member: &UserConnection) -> ClientAllocator {
-        ClientAllocator::new(self.domain.pool().clone(), Some(member.memory.clone()))
+    fn allocator(&self, user_connection: &UserConnection) -> ClientAllocator {
+        ClientAllocator::new(self.domain.pool().clone(), Some(user_connection.memory.clone()))
     }
 }
 

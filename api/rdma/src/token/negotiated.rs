@@ -20,7 +20,7 @@ pub struct NegotiatedTransfer {
     /// Before the queue pair that it is open to.
     pub(super) staging: Option<(Exposed<Buffer>, Permit)>,
     pub(super) pair: ForeignPair,
-    pub(super) lender: ClientAllocator,
+    pub(super) allocator: ClientAllocator,
     pub(super) from: RemoteAddress,
     pub(super) write_timeout: Duration,
     pub(super) permits: SessionPermits,
@@ -28,7 +28,7 @@ pub struct NegotiatedTransfer {
 
 /// What it is counted by.
 pub(super) struct SessionPermits {
-    pub(super) _member: UserConnection,
+    pub(super) _user_connection: UserConnection,
     pub(super) _permit: OwnedSemaphorePermit,
 }
 

@@ -38,14 +38,14 @@ pub(super) async fn deliver(
     sink: &mut dyn Sink,
     bytes: u64,
     (pair, to): (&ForeignPair, RemoteAddress),
-    lender: &ClientAllocator,
+    allocator: &ClientAllocator,
     immediate: Option<u32>,
 ) -> Result<(), DeliverError> {
     if bytes == 0 {
         return Ok(());
     }
     let mut writer =
-        Writer { pair, to, lender, bytes, copied: 0, chunk: None, posted: VecDeque::new(), immediate };
+        Writer { pair, to, allocator, bytes, copied: 0, chunk: None, posted: VecDeque::new(), immediate };
     let written = writer.write(sink).await;
     if written.is_err() {
         while !matches!(writer.wait_oldest().await, Ok(false)) {}
@@ -56,7 +56,7 @@ pub(super) async fn deliver(
 struct Writer<'a> {
     pair: &'a ForeignPair,
     to: RemoteAddress,
-    lender: &'a ClientAllocator,
+    allocator: &'a ClientAllocator,
     bytes: u64,
     /// Bytes that are in chunks, the current one included.
     copied: u64,
@@ -97,12 +97,12 @@ impl Writer<'_> {
                 None => self.next_chunk().await?,
             };
             let space = chunk.buffer.get_mut(chunk.filled..).unwrap_or_default();
-            let (now, rest) = data.split_at(data.len().min(space.len()));
-            if let Some(space) = space.get_mut(..now.len()) {
-                space.copy_from_slice(now);
+            let (head, rest) = data.split_at(data.len().min(space.len()));
+            if let Some(space) = space.get_mut(..head.len()) {
+                space.copy_from_slice(head);
             }
-            chunk.filled += now.len();
-            self.copied += now.len() as u64;
+            chunk.filled += head.len();
+            self.copied += head.len() as u64;
             data = rest;
             if chunk.filled < chunk.buffer.len() {
                 self.chunk = Some(chunk);
@@ -119,12 +119,12 @@ impl Writer<'_> {
         let offset = self.copied;
         loop {
             if self.posted.len() < CHUNKS_OPEN_MAX
-                && let Some((buffer, permit)) = self.lender.try_lease(bytes)
+                && let Some((buffer, permit)) = self.allocator.try_lease(bytes)
             {
                 return Ok(Chunk { buffer, permit, filled: 0, offset });
             }
             if !self.wait_oldest().await? {
-                let leased = self.lender.lease(bytes).await;
+                let leased = self.allocator.lease(bytes).await;
                 let (buffer, permit) =
                     leased.map_err(|_| TransferError::Exhausted("no registered memory is available"))?;
                 return Ok(Chunk { buffer, permit, filled: 0, offset });
@@ -144,9 +144,9 @@ impl Writer<'_> {
     /// Waits for the oldest WRITE; false when there is none.
     async fn wait_oldest(&mut self) -> Result<bool, TransferError> {
         let Some((posted, _)) = self.posted.front_mut() else { return Ok(false) };
-        let wait_oldest = posted.done().await;
+        let result = posted.done().await;
         self.posted.pop_front();
-        wait_oldest.map(|()| true).map_err(transfer_failed)
+        result.map(|()| true).map_err(transfer_failed)
     }
 }
 

@@ -37,9 +37,9 @@ pub(super) struct Connection {
     owner: String,
     /// Before what it is counted by.
     pair: ForeignPair,
-    lender: ClientAllocator,
+    allocator: ClientAllocator,
     usage: Mutex<Usage>,
-    _member: UserConnection,
+    _user_connection: UserConnection,
     _permit: OwnedSemaphorePermit,
 }
 
@@ -52,12 +52,19 @@ impl Connection {
     pub(super) fn new(
         owner: &str,
         pair: ForeignPair,
-        lender: ClientAllocator,
-        member: UserConnection,
+        allocator: ClientAllocator,
+        user_connection: UserConnection,
         permit: OwnedSemaphorePermit,
     ) -> Self {
         let usage = Mutex::new(Usage { active: 0, last_used: Instant::now() });
-        Self { owner: owner.to_owned(), pair, lender, usage, _member: member, _permit: permit }
+        Self {
+            owner: owner.to_owned(),
+            pair,
+            allocator,
+            usage,
+            _user_connection: user_connection,
+            _permit: permit,
+        }
     }
 }
 
@@ -79,8 +86,8 @@ impl ConnectionGuard {
         &self.connection.pair
     }
 
-    pub(super) fn lender(&self) -> &ClientAllocator {
-        &self.connection.lender
+    pub(super) fn allocator(&self) -> &ClientAllocator {
+        &self.connection.allocator
     }
 }
 
@@ -145,8 +152,8 @@ impl Sessions {
     pub(super) fn disconnect(&self, owner: &str, id: SessionId) {
         let ended = {
             let mut table = self.table.lock();
-            let is_owners = table.connections.get(&id).is_some_and(|connection| connection.owner == owner);
-            if is_owners { table.connections.remove(&id) } else { None }
+            let is_owner = table.connections.get(&id).is_some_and(|connection| connection.owner == owner);
+            if is_owner { table.connections.remove(&id) } else { None }
         };
         if let Some(ended) = ended {
             // A request that still uses it fails.
@@ -157,8 +164,8 @@ impl Sessions {
     /// Takes a transfer of this user: whoever has it runs it or ends it.
     pub(super) fn take_transfer(&self, owner: &str, id: SessionId) -> Option<PendingTransfer> {
         let mut table = self.table.lock();
-        let is_owners = table.transfers.get(&id).is_some_and(|transfer| transfer.owner() == owner);
-        if is_owners { table.transfers.remove(&id) } else { None }
+        let is_owner = table.transfers.get(&id).is_some_and(|transfer| transfer.owner() == owner);
+        if is_owner { table.transfers.remove(&id) } else { None }
     }
 
     fn ensure_sweeper(&self, table: &mut Table) {
@@ -171,7 +178,7 @@ impl Sessions {
     fn sweep(&self) -> bool {
         let now = Instant::now();
         let (mut connections, mut transfers) = (Vec::new(), Vec::new());
-        let is_left = {
+        let has_sessions = {
             let mut table = self.table.lock();
             connections.extend(table.connections.extract_if(|_, connection| {
                 let usage = connection.usage.lock();
@@ -180,15 +187,15 @@ impl Sessions {
                         || now.duration_since(usage.last_used) >= self.idle_timeout)
             }));
             transfers.extend(table.transfers.extract_if(|_, transfer| transfer.is_expired(now)));
-            let is_left = !table.connections.is_empty() || !table.transfers.is_empty();
-            table.has_sweeper = is_left;
-            is_left
+            let has_sessions = !table.connections.is_empty() || !table.transfers.is_empty();
+            table.has_sweeper = has_sessions;
+            has_sessions
         };
         let ended = connections.len() + transfers.len();
         if ended > 0 {
             tracing::debug!(ended, "closed idle RDMA sessions");
         }
-        is_left
+        has_sessions
     }
 }
 

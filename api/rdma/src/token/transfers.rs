@@ -29,15 +29,15 @@ impl TokenService {
         if prepare.op == Op::Put && prepare.bytes > max_bytes {
             return Err(TransferError::TooLarge { max_bytes });
         }
-        let (member, place) = (open.join(owner)?, self.sessions.acquire_permit()?);
-        let lender = open.lender(&member);
+        let (user_connection, session_permit) = (open.join(owner)?, self.sessions.acquire_permit()?);
+        let allocator = open.allocator(&user_connection);
         let admits = if prepare.op == Op::Put { Admits::WriteOnly } else { Admits::None };
         let pair = open.domain.queue_pair(admits, Some(&prepare.queue_pair.gid))?;
         let (local, mut staging) = (pair.local(), None);
         let mut token = pair_token(&local);
         if prepare.op == Op::Put {
             let bytes = usize::try_from(prepare.bytes).unwrap_or(usize::MAX);
-            let leased = lender.lease(bytes).await;
+            let leased = allocator.lease(bytes).await;
             let (buffer, permit) =
                 leased.map_err(|_| TransferError::Exhausted("no registered memory is available"))?;
             pair.post_receive().map_err(transfer_failed)?;
@@ -46,19 +46,19 @@ impl TokenService {
             token = QueuePairToken { key, address, bytes: prepare.bytes, ..token };
             staging = Some((exposed, permit));
         }
-        let agreed = NegotiatedTransfer {
+        let negotiated = NegotiatedTransfer {
             prepare,
             staging,
             pair,
-            lender,
+            allocator,
             from: RemoteAddress { address: 0, key: 0 },
             write_timeout: self.config.write_timeout.scaled(),
-            permits: SessionPermits { _member: member, _permit: place },
+            permits: SessionPermits { _user_connection: user_connection, _permit: session_permit },
         };
         let until = Instant::now() + self.config.ready_timeout.scaled();
         let session = self.sessions.add_transfer(PendingTransfer {
             owner: owner.to_owned(),
-            negotiated: agreed,
+            negotiated,
             expires_at: until,
         });
         Ok(Connected { session, queue_pair: token, psn: Psn::new(local.psn) })
@@ -68,15 +68,15 @@ impl TokenService {
     pub async fn ready(&self, owner: &str, ready: &Ready) -> Result<NegotiatedTransfer, TransferError> {
         let transfer =
             self.sessions.take_transfer(owner, ready.session).ok_or(TransferError::NoSuchTransfer)?;
-        let mut agreed = transfer.negotiated;
-        if agreed.prepare.cookie != ready.cookie {
+        let mut negotiated = transfer.negotiated;
+        if negotiated.prepare.cookie != ready.cookie {
             return Err(TransferError::WrongCookie);
         }
-        let prepare = &agreed.prepare;
+        let prepare = &negotiated.prepare;
         let number = ready.queue_pair.unwrap_or(prepare.queue_pair.number);
-        agreed.pair.connect(peer(&prepare.queue_pair, number, prepare.psn)?).await?;
-        agreed.from = RemoteAddress { address: ready.address, key: ready.key };
-        Ok(agreed)
+        negotiated.pair.connect(peer(&prepare.queue_pair, number, prepare.psn)?).await?;
+        negotiated.from = RemoteAddress { address: ready.address, key: ready.key };
+        Ok(negotiated)
     }
 
     /// Gives a transfer of this user up, if there is one.
@@ -114,15 +114,15 @@ impl NegotiatedTransfer {
     /// Writes `bytes` of an object into the client's memory, the last of them with the cookie.
     pub async fn deliver(&self, sink: &mut dyn Sink, bytes: u64) -> Result<(), DeliverError> {
         let cookie = Some(self.prepare.cookie);
-        outgoing::deliver(sink, bytes, (&self.pair, self.from), &self.lender, cookie).await
+        outgoing::deliver(sink, bytes, (&self.pair, self.from), &self.allocator, cookie).await
     }
 
     /// Ends a transfer that went well.
     pub fn finish(self) {
-        let Self { pair, permits: counted, .. } = self;
+        let Self { pair, permits, .. } = self;
         tokio::spawn(async move {
             sleep(LINGER.scaled()).await;
-            drop((pair, counted));
+            drop((pair, permits));
         });
     }
 }

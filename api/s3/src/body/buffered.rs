@@ -7,7 +7,7 @@
 //! The library knows one failure of a body, an internal error; so what really was wrong is left in a shared slot, from which
 //! the answer is made. The slot holds the body's memory, too: until the request was answered.
 
-use super::expected::{ExpectedDigests, trailing_transient, verify_trailer};
+use super::expected::{ExpectedDigests, trailer_checksum, trailing_transient};
 use super::memory::MemoryBudget;
 use super::progress::BodyProgress;
 use bytes::Bytes;
@@ -96,15 +96,15 @@ pub fn verified_body<B>(
     limits: Limits,
     expected: ExpectedDigests,
     is_aws_chunked: bool,
-    intake: BodyProgress,
+    progress: BodyProgress,
 ) -> (s3s::Body, Arc<BodyState>)
 where
     B: Body<Data = Bytes> + Unpin + Send + 'static,
 {
-    let slot = Arc::<BodyState>::default();
-    let shared_slot = slot.clone();
+    let state = Arc::<BodyState>::default();
+    let shared_state = state.clone();
     let received = async move {
-        let bytes = receive(body, &limits, &shared_slot, &intake).await;
+        let bytes = receive(body, &limits, &shared_state, &progress).await;
         let bytes = bytes.and_then(|bytes| {
             if !is_aws_chunked {
                 verify(&bytes, &expected, &[])?;
@@ -112,30 +112,30 @@ where
             Ok(bytes)
         });
         if let Err(error) = &bytes {
-            let _ = shared_slot.error.set(error.clone());
+            let _ = shared_state.error.set(error.clone());
         }
         bytes.map(Frame::data)
     };
-    (s3s::Body::http_body_unsync(StreamBody::new(futures::stream::once(received))), slot)
+    (s3s::Body::http_body_unsync(StreamBody::new(futures::stream::once(received))), state)
 }
 
 async fn receive<B>(
     mut body: B,
     limits: &Limits,
-    slot: &BodyState,
-    intake: &BodyProgress,
+    state: &BodyState,
+    progress: &BodyProgress,
 ) -> Result<Bytes, BodyError>
 where
     B: Body<Data = Bytes> + Unpin,
 {
     let max_bytes = body.size_hint().exact().unwrap_or(limits.max_bytes).min(limits.max_bytes);
-    let until = Instant::now() + BODY_TIMEOUT.scaled();
+    let deadline = Instant::now() + BODY_TIMEOUT.scaled();
     let mut pace = SlowClientGuard::default();
     let mut tags = 0;
     let mut bytes = Vec::new();
     loop {
         let frame = std::future::poll_fn(|context| Pin::new(&mut body).poll_frame(context));
-        let frame = timeout_at(until, pace.wait(intake.next(frame))).await.ok().flatten().flatten();
+        let frame = timeout_at(deadline, pace.wait(progress.next(frame))).await.ok().flatten().flatten();
         let frame = match frame.ok_or(SourceError::TimedOut)? {
             None => break,
             Some(Err(_)) => return Err(SourceError::Truncated.into()),
@@ -150,17 +150,17 @@ where
         if tags > limits.tags_max {
             return Err(SourceError::Malformed("the request body has too many elements".into()).into());
         }
-        if slot.memory.get().is_none() && bytes.len() + data.len() > UNBUDGETED_BYTES {
-            slot.reserve(&limits.budget, max_bytes).await?;
+        if state.memory.get().is_none() && bytes.len() + data.len() > UNBUDGETED_BYTES {
+            state.reserve(&limits.budget, max_bytes).await?;
             pace = pace.with_shortage(limits.budget.shortage().clone());
             bytes.reserve_exact(usize::try_from(max_bytes).unwrap_or(0).saturating_sub(bytes.len()));
         }
         bytes.extend_from_slice(&data);
     }
-    if slot.memory.get().is_none() {
-        slot.reserve(&limits.budget, bytes.len() as u64).await?;
+    if state.memory.get().is_none() {
+        state.reserve(&limits.budget, bytes.len() as u64).await?;
     }
-    intake.mark_drained();
+    progress.mark_drained();
     Ok(bytes.into())
 }
 
@@ -177,7 +177,7 @@ pub fn verify(
             return Err(SourceError::Md5Mismatch);
         }
     }
-    let trailing = expected.trailer.map(|kind| verify_trailer(kind, trailers)).transpose()?;
+    let trailing = expected.trailer.map(|kind| trailer_checksum(kind, trailers)).transpose()?;
     if let Some(declared) = expected.checksum.as_ref().or(trailing.as_ref()) {
         let mut hasher = Hasher::new(declared.kind);
         hasher.update(bytes);
@@ -207,7 +207,7 @@ mod tests {
             headers.iter().map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap())).collect();
         let full = Full::new(Bytes::from_static(text.as_bytes()));
         let limits = Limits { max_bytes, tags_max: 0, budget: MemoryBudget::new(1 << 20) };
-        let (body, slot) = verified_body(
+        let (body, state) = verified_body(
             full,
             limits,
             ExpectedDigests::from_headers(&map).unwrap(),
@@ -215,8 +215,8 @@ mod tests {
             BodyProgress::default(),
         );
         let read = body.collect().await.map(Collected::to_bytes);
-        assert_eq!(read.is_err(), slot.error().is_some());
-        read.map_err(|_| slot.error().unwrap().clone())
+        assert_eq!(read.is_err(), state.error().is_some());
+        read.map_err(|_| state.error().unwrap().clone())
     }
 
     #[tokio::test]
@@ -227,12 +227,12 @@ mod tests {
             let limits = Limits { max_bytes: 2 << 10, tags_max: 0, budget: budget.clone() };
             verified_body(full, limits, ExpectedDigests::default(), false, BodyProgress::default())
         };
-        let (body, slot) = open();
-        let (other, other_slot) = open();
+        let (body, state) = open();
+        let (other, other_state) = open();
         body.collect().await.unwrap();
         other.collect().await.unwrap();
         assert_eq!(budget.free_bytes(), 0);
-        drop((slot, other_slot));
+        drop((state, other_state));
         assert_eq!(budget.free_bytes(), 2 << 10);
     }
 
@@ -244,24 +244,24 @@ mod tests {
         let open = |body| {
             verified_body(body, limits.clone(), ExpectedDigests::default(), false, BodyProgress::default())
         };
-        let silent_after = |bytes| {
+        let stalled_after = |bytes| {
             let started = futures::stream::iter([Ok::<_, Infallible>(Frame::data(vec![b'a'; bytes].into()))]);
             let sent = futures::StreamExt::chain(started, futures::stream::pending());
             open(s3s::Body::http_body_unsync(StreamBody::new(sent)))
         };
-        let (holds_nothing, _slot) = silent_after(UNBUDGETED_BYTES);
+        let (holds_nothing, _state) = stalled_after(UNBUDGETED_BYTES);
         assert!(futures::poll!(pin!(holds_nothing.collect())).is_pending());
         assert_eq!(budget.free_bytes(), max_bytes);
-        let (silent, slot) = silent_after(UNBUDGETED_BYTES + 1);
-        let silent = async move {
-            silent.collect().await.unwrap_err();
-            assert_eq!(slot.error(), Some(&SourceError::TimedOut.into()));
+        let (stalled, state) = stalled_after(UNBUDGETED_BYTES + 1);
+        let stalled = async move {
+            stalled.collect().await.unwrap_err();
+            assert_eq!(state.error(), Some(&SourceError::TimedOut.into()));
         };
         let other = async {
-            let (other, _slot) = open(s3s::Body::from("hello".to_owned()));
+            let (other, _state) = open(s3s::Body::from("hello".to_owned()));
             assert_eq!(other.collect().await.unwrap().to_bytes(), "hello");
         };
-        futures::join!(silent, other);
+        futures::join!(stalled, other);
     }
 
     #[tokio::test]
@@ -270,7 +270,7 @@ mod tests {
         let frames = std::iter::repeat_with(|| Ok::<_, Infallible>(Frame::data(Bytes::from_static(b"a"))));
         let sent = StreamBody::new(futures::stream::iter(frames.take(BYTES)));
         let limits = Limits { max_bytes: 1 << 20, tags_max: 0, budget: MemoryBudget::new(1 << 20) };
-        let (mut body, _slot) =
+        let (mut body, _state) =
             verified_body(sent, limits, ExpectedDigests::default(), false, BodyProgress::default());
         assert_eq!(body.frame().await.unwrap().unwrap().into_data().unwrap().len(), BYTES);
         assert!(body.frame().await.is_none());

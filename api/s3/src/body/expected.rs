@@ -35,19 +35,19 @@ pub struct ExpectedDigests {
 /// A kind of checksum that headers may name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Kind {
-    Kept(ChecksumKind),
+    Stored(ChecksumKind),
     Transient(TransientKind),
 }
 
 impl Kind {
     fn parse(name: &str) -> Option<Self> {
         let transient = || TransientKind::parse(name).map(Self::Transient);
-        checksum::kind(name).map(Self::Kept).or_else(transient)
+        checksum::kind(name).map(Self::Stored).or_else(transient)
     }
 
     fn bytes(self) -> usize {
         match self {
-            Self::Kept(kind) => kind.bytes(),
+            Self::Stored(kind) => kind.bytes(),
             Self::Transient(kind) => kind.bytes(),
         }
     }
@@ -76,7 +76,7 @@ impl ExpectedDigests {
         }
         let mut expected = Self { md5: md5(headers)?, ..Self::default() };
         match given {
-            Some((Kind::Kept(kind), value)) => {
+            Some((Kind::Stored(kind), value)) => {
                 expected.checksum = Some(Checksum { kind, value, parts: None });
             }
             Some((Kind::Transient(kind), value)) => {
@@ -85,11 +85,11 @@ impl ExpectedDigests {
             None => {}
         }
         match trailer {
-            Some(Kind::Kept(kind)) => expected.trailer = Some(kind),
+            Some(Kind::Stored(kind)) => expected.trailer = Some(kind),
             Some(Kind::Transient(kind)) => expected.transient = Some(TransientChecksum { kind, value: None }),
             None => {}
         }
-        if let Some(Kind::Kept(kind)) = named {
+        if let Some(Kind::Stored(kind)) = named {
             expected.algorithm = Some(kind);
         }
         Ok(expected)
@@ -112,8 +112,7 @@ impl ExpectedDigests {
 
     /// Whether a checksum is to come behind the body.
     pub fn awaits_trailer(&self) -> bool {
-        self.trailer.is_some()
-            || self.transient.as_ref().is_some_and(|checksum_header| checksum_header.value.is_none())
+        self.trailer.is_some() || self.transient.as_ref().is_some_and(|checksum| checksum.value.is_none())
     }
 }
 
@@ -205,7 +204,7 @@ fn named_algorithm(headers: &HeaderMap) -> Result<Option<Kind>, Rejection> {
 }
 
 /// The checksum that a trailer gives.
-pub fn verify_trailer(kind: ChecksumKind, trailers: &[(String, String)]) -> Result<Checksum, SourceError> {
+pub fn trailer_checksum(kind: ChecksumKind, trailers: &[(String, String)]) -> Result<Checksum, SourceError> {
     let value = trailing(header(kind), name(kind), kind.bytes(), trailers)?;
     Ok(Checksum { kind, value, parts: None })
 }
@@ -283,8 +282,8 @@ mod tests {
             vec![("x-amz-checksum-sha512", &sha512), ("x-amz-sdk-checksum-algorithm", "SHA512")],
         ] {
             let expected = parse_headers(&headers).unwrap();
-            let checksum_header = TransientChecksum { kind: TransientKind::Sha512, value: Some(vec![7; 64]) };
-            assert_eq!((expected.kind(), expected.transient), (None, Some(checksum_header)));
+            let checksum = TransientChecksum { kind: TransientKind::Sha512, value: Some(vec![7; 64]) };
+            assert_eq!((expected.kind(), expected.transient), (None, Some(checksum)));
         }
         let trailing = parse_headers(&[("x-amz-trailer", "x-amz-checksum-xxhash128")]).unwrap();
         assert!(trailing.awaits_trailer());

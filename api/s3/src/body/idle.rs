@@ -61,7 +61,7 @@ impl IdleSenders {
         sleep(self.grace).await;
         let eviction = Arc::<Notify>::default();
         let since = self.senders.lock().insert(Instant::now(), eviction.clone());
-        let _silent = IdleGuard { senders: self, since };
+        let _guard = IdleGuard { senders: self, since };
         eviction.notified().await;
     }
 

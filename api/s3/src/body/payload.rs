@@ -6,7 +6,7 @@
 
 use super::chunk_signer::{ChunkSigner, Seed};
 use super::chunked::{Decoder, FramingError, Step};
-use super::expected::{ExpectedDigests, trailing_transient, verify_trailer};
+use super::expected::{ExpectedDigests, trailer_checksum, trailing_transient};
 use super::form_file::FileScanner;
 use super::progress::BodyProgress;
 use aws_lc_rs::digest::{Context as DigestContext, SHA256};
@@ -245,7 +245,7 @@ where
         }
         let trailers = self.framing.as_ref().map(Decoder::trailers).unwrap_or_default();
         if let Some(kind) = self.expected.trailer {
-            compare(&verify_trailer(kind, trailers)?, &checksums)?;
+            compare(&trailer_checksum(kind, trailers)?, &checksums)?;
         }
         if let Some(check) = self.transient.take() {
             check.finish(|kind| trailing_transient(kind, trailers))?;
@@ -440,8 +440,8 @@ mod tests {
         for kind in TransientKind::ALL {
             let header: &'static str = format!("x-amz-checksum-{}", kind.name()).leak();
             let value = STANDARD.encode(vec![0; kind.bytes()]);
-            let lie = run(&["hello"], 5, None, &[(header, &value)]).await;
-            assert_eq!(lie.unwrap_err(), SourceError::ChecksumMismatch(kind.name()));
+            let mismatch = run(&["hello"], 5, None, &[(header, &value)]).await;
+            assert_eq!(mismatch.unwrap_err(), SourceError::ChecksumMismatch(kind.name()));
         }
     }
 

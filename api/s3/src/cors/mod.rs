@@ -70,8 +70,8 @@ impl Cors {
             return Err(insufficient(text));
         }
         let (method, requested) = (method.unwrap_or_default(), requested_headers(&parts.headers)?);
-        let place = host::bucket_and_path(&parts.headers, &parts.uri, self.domain.as_deref());
-        let Some((bucket, _)) = place else { return Err(not_enabled()) };
+        let target = host::bucket_and_path(&parts.headers, &parts.uri, self.domain.as_deref());
+        let Some((bucket, _)) = target else { return Err(not_enabled()) };
         let reply = |rules: Option<Arc<CorsRules>>| {
             let rules = rules.ok_or_else(not_enabled)?;
             let rule = rules.find(origin.to_str().unwrap_or_default(), method, &requested);
@@ -85,9 +85,9 @@ impl Cors {
             Ok(response)
         };
         let is_fresh = self.refreshed.lock().is_some_and(|at| at.elapsed() < RULES_MAX_AGE);
-        let known = reply(self.rules(&bucket));
-        if is_fresh && known.is_ok() {
-            return known;
+        let cached = reply(self.rules(&bucket));
+        if is_fresh && cached.is_ok() {
+            return cached;
         }
         // It may have been changed a moment ago.
         let started = Instant::now();
@@ -97,7 +97,7 @@ impl Cors {
                 reply(self.rules(&bucket))
             }
             // A page that may send its request gets no more by it than who signs it may have.
-            Err(error) => known.map_err(|_| error.into()),
+            Err(error) => cached.map_err(|_| error.into()),
         }
     }
 

@@ -118,7 +118,8 @@ fn requester(context: &mut S3AccessContext<'_>) -> Requester {
         context.credentials().map(|known| Requester::new(&known.access_key, known.secret_key.expose()));
     let extensions = context.extensions_mut();
     let requester = signer.or_else(|| extensions.get().cloned()).unwrap_or_else(Requester::anonymous);
-    let requester = requester.with_arrival(extensions.get()).with_session(extensions.get::<Arc<Session>>());
+    let requester =
+        requester.with_request_context(extensions.get()).with_session(extensions.get::<Arc<Session>>());
     extensions.insert(requester.clone());
     requester
 }

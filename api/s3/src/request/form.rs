@@ -66,8 +66,8 @@ pub async fn receive(
     peer: &UnauthenticatedPeer,
 ) -> Result<FormUpload, Rejection> {
     let (mut bytes, mut pace) = (Vec::new(), SlowClientGuard::for_object());
-    for requested in [READ_AHEAD_BYTES, FIELDS_BYTES_MAX] {
-        while bytes.len() < requested && !body.is_end_stream() {
+    for read_limit in [READ_AHEAD_BYTES, FIELDS_BYTES_MAX] {
+        while bytes.len() < read_limit && !body.is_end_stream() {
             let frame =
                 pace.wait(progress.next(body.frame())).await.flatten().ok_or(SourceError::TimedOut)?;
             let frame = frame.and_then(Result::ok).ok_or(SourceError::Truncated)?;

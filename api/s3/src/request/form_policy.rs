@@ -33,9 +33,9 @@ pub fn admit(fields: &Fields, bucket: &str) -> Result<RangeInclusive<u64>, Rejec
         match condition {
             Condition::Size(lower, upper) => (min, max) = (min.max(*lower), max.min(*upper)),
             Condition::Field { name, value, is_prefix } => {
-                let rendered =
+                let actual =
                     if name == "bucket" { bucket } else { fields.get(name).map_or("", String::as_str) };
-                let holds = if *is_prefix { rendered.starts_with(value.as_str()) } else { rendered == value };
+                let holds = if *is_prefix { actual.starts_with(value.as_str()) } else { actual == value };
                 if !holds {
                     let condition =
                         [if *is_prefix { "starts-with" } else { "eq" }, &format!("${name}"), value];

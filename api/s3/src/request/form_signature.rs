@@ -52,8 +52,8 @@ pub async fn verify(
             "The signature does not match the policy of this form. Check your secret key and signing method.";
         return Err(errors::rejection(S3ErrorCode::SignatureDoesNotMatch, text));
     }
-    let facts = form_signature_conditions(!is_v4, fields.get("x-amz-date").map(String::as_str));
-    Ok(Requester::new(access_key, secret_key.expose()).with_condition_keys(facts))
+    let condition_keys = form_signature_conditions(!is_v4, fields.get("x-amz-date").map(String::as_str));
+    Ok(Requester::new(access_key, secret_key.expose()).with_condition_keys(condition_keys))
 }
 
 /// The value of a field that the form must have.

@@ -95,15 +95,16 @@ pub fn admit(parts: &mut Parts, rules: &RequestRules) -> Result<Admitted, Reject
         ));
     }
     let length = content_length(&parts.headers)?;
-    let is_bytes = is_object_payload(parts, &query, rules);
+    let has_object_data = is_object_payload(parts, &query, rules);
     let is_anonymous = signature == SignatureKind::Anonymous;
     // A path that cannot be a bucket's is nothing to strangers either.
     if is_anonymous
-        && !(may_be_anonymous(parts, &query, rules, is_bytes) && check_bucket_name(parts, rules).is_ok())
+        && !(may_be_anonymous(parts, &query, rules, has_object_data)
+            && check_bucket_name(parts, rules).is_ok())
     {
         return Err(errors::rejection(S3ErrorCode::AccessDenied, "Access Denied"));
     }
-    if !is_bytes {
+    if !has_object_data {
         let max_bytes = if signature == SignatureKind::Form { FORM_BYTES_MAX } else { XML_BYTES_MAX };
         return match length {
             Some(length) if length > max_bytes => Err(too_large(max_bytes)),

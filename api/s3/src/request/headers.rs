@@ -53,9 +53,8 @@ fn value(headers: &HeaderMap, name: &HeaderName) -> Result<Option<String>, Rejec
 }
 
 fn without_aws_chunked(encodings: &str) -> String {
-    let stored_headers =
-        |encoding: &&str| !encoding.is_empty() && !encoding.eq_ignore_ascii_case("aws-chunked");
-    encodings.split(',').map(str::trim).filter(stored_headers).collect::<Vec<_>>().join(",")
+    let is_kept = |encoding: &&str| !encoding.is_empty() && !encoding.eq_ignore_ascii_case("aws-chunked");
+    encodings.split(',').map(str::trim).filter(is_kept).collect::<Vec<_>>().join(",")
 }
 
 /// The access control list that a request asks for.

@@ -55,7 +55,7 @@ fn host_header(headers: &HeaderMap) -> &str {
 }
 
 /// A host's name without its port and the dot that may end it; `None` for an address. A proxy may have another port than this server.
-fn name(host: &str) -> Option<&str> {
+fn host_name(host: &str) -> Option<&str> {
     let name = host.split_once(':').map_or(host, |(name, _)| name);
     let name = name.strip_suffix('.').unwrap_or(name);
     (!name.is_empty() && !name.starts_with('[') && name.parse::<IpAddr>().is_err()).then_some(name)
@@ -63,7 +63,7 @@ fn name(host: &str) -> Option<&str> {
 
 /// The bucket that a host's name has before the domain.
 fn bucket_below(domain: &str, host: &str) -> Option<String> {
-    let (domain, host) = (name(domain)?, name(host)?);
+    let (domain, host) = (host_name(domain)?, host_name(host)?);
     let (bucket, rest) = host.split_at_checked(host.len().checked_sub(domain.len() + 1)?)?;
     let is_below = rest.strip_prefix('.').is_some_and(|rest| rest.eq_ignore_ascii_case(domain));
     (is_below && !bucket.is_empty()).then(|| bucket.to_ascii_lowercase())
@@ -71,8 +71,9 @@ fn bucket_below(domain: &str, host: &str) -> Option<String> {
 
 /// Whether a host is the domain or a name below it.
 fn is_at_or_below(domain: &str, host: &str) -> bool {
-    let is_domain =
-        name(domain).zip(name(host)).is_some_and(|(domain, host)| domain.eq_ignore_ascii_case(host));
+    let is_domain = host_name(domain)
+        .zip(host_name(host))
+        .is_some_and(|(domain, host)| domain.eq_ignore_ascii_case(host));
     is_domain || bucket_below(domain, host).is_some()
 }
 
@@ -109,17 +110,17 @@ pub struct VirtualHostDomain(pub String);
 
 impl S3Host for VirtualHostDomain {
     fn parse_host_header<'a>(&'a self, host: &'a str) -> S3Result<VirtualHost<'a>> {
-        let known = VirtualHost::new(host);
+        let virtual_host = VirtualHost::new(host);
         Ok(match bucket_below(&self.0, host) {
-            Some(bucket) => known.with_bucket(bucket),
-            None => known,
+            Some(bucket) => virtual_host.with_bucket(bucket),
+            None => virtual_host,
         })
     }
 }
 
 /// Whether there is room for a bucket's name before a host's own.
 fn may_name_bucket(host: &str) -> bool {
-    name(host).is_some_and(|host| host.contains('.'))
+    host_name(host).is_some_and(|host| host.contains('.'))
 }
 
 /// Refuses to list buckets for who wants to list objects. The host may name a bucket that is not there: told that it is empty, a client that
@@ -146,7 +147,8 @@ pub fn check_host_conflict(
     domain: Option<&str>,
 ) -> Result<(), Rejection> {
     let host = host_header(headers);
-    let Some(name) = name(host).filter(|_| !domain.is_some_and(|domain| is_at_or_below(domain, host))) else {
+    let Some(name) = host_name(host).filter(|_| !domain.is_some_and(|domain| is_at_or_below(domain, host)))
+    else {
         return Ok(());
     };
     if !name.to_ascii_lowercase().strip_prefix(bucket.as_str()).is_some_and(|rest| rest.starts_with('.')) {
@@ -170,7 +172,7 @@ impl HostBucket {
         if domain.is_some_and(|domain| is_at_or_below(domain, host)) {
             return None;
         }
-        let host = name(host)?.to_ascii_lowercase();
+        let host = host_name(host)?.to_ascii_lowercase();
         host.match_indices('.').find_map(|(at, _)| {
             let bucket = BucketName::new(&host[..at]).ok()?;
             let exists = config.buckets.contains_key(&bucket);
@@ -259,10 +261,10 @@ impl BucketResolver {
 /// Tells the library which bucket is meant: signatures of version 2 cover it.
 impl S3Host for BucketResolver {
     fn parse_host_header<'a>(&'a self, host: &'a str) -> S3Result<VirtualHost<'a>> {
-        let known = VirtualHost::new(host);
+        let virtual_host = VirtualHost::new(host);
         Ok(match self.resolve(host) {
-            Some(host_bucket) => known.with_bucket(host_bucket.bucket.to_string()),
-            None => known,
+            Some(host_bucket) => virtual_host.with_bucket(host_bucket.bucket.to_string()),
+            None => virtual_host,
         })
     }
 }
@@ -289,9 +291,9 @@ impl S3Route for BucketResolver {
         // It may have been removed meanwhile.
         let no_such_bucket =
             || errors::rejection(S3ErrorCode::NoSuchBucket, "The specified bucket does not exist");
-        Err(s3(self
-            .resolve(host)
-            .map_or_else(no_such_bucket, |host_bucket| host_bucket.rejection(name(host).unwrap_or(host)))))
+        Err(s3(self.resolve(host).map_or_else(no_such_bucket, |host_bucket| {
+            host_bucket.rejection(host_name(host).unwrap_or(host))
+        })))
     }
 }
 
@@ -334,16 +336,16 @@ mod tests {
     #[test]
     fn bucket_prefix_of_host_is_detected() {
         let mut config = Config::default();
-        for (id, name) in (1..).zip(["photos", "photos.2026", "127", "localhost"]) {
-            let name = BucketName::new(name).unwrap();
+        for (id, bucket_name) in (1..).zip(["photos", "photos.2026", "127", "localhost"]) {
+            let bucket_name = BucketName::new(bucket_name).unwrap();
             let bucket = Bucket {
                 id: BucketId(id),
-                name: name.clone(),
+                name: bucket_name.clone(),
                 owner: "alice".into(),
                 created_ms: 0,
                 state: BucketState::Open,
             };
-            config.buckets.insert(name, bucket);
+            config.buckets.insert(bucket_name, bucket);
         }
         let find = |host, domain| {
             HostBucket::find(host, domain, &config)

@@ -83,10 +83,10 @@ mod tests {
         let service = S3ServiceBuilder::new(SlowCopy(Mutex::new(receiver))).build();
         let request = Request::put("/bucket/key").header("x-amz-copy-source", "/bucket/other");
         let request = request.body(Body::empty()).unwrap();
-        let answering = answer(early_after, async move { service.call(request).await });
+        let responding = answer(early_after, async move { service.call(request).await });
         let mut received = Vec::new();
         let mut response = if early_after.is_zero() {
-            let mut started = answering.await.unwrap();
+            let mut started = responding.await.unwrap();
             remove_second_declaration(&mut started);
             while !received.ends_with(b" ") {
                 let frame = started.body_mut().frame().await.expect("it goes on until the copy is done");
@@ -96,7 +96,7 @@ mod tests {
             started
         } else {
             sender.send(outcome).unwrap();
-            answering.await.unwrap()
+            responding.await.unwrap()
         };
         let status = response.status().as_u16();
         received.extend(response.body_mut().store_all_limited(10_000).await.unwrap());

@@ -110,20 +110,20 @@ fn interleave_versions(xml: Bytes, are_markers: &[bool]) -> Bytes {
     let Ok(text) = std::str::from_utf8(&xml) else { return xml };
     let (versions, markers) = (elements(text, "Version"), elements(text, "DeleteMarker"));
     let mut positions: Vec<Range<usize>> = [versions.clone(), markers.clone()].concat();
-    positions.sort_unstable_by_key(|place| place.start);
-    let Some(first) = positions.first().map(|place| place.start) else { return xml };
+    positions.sort_unstable_by_key(|span| span.start);
+    let Some(first) = positions.first().map(|span| span.start) else { return xml };
     let (mut versions, mut markers) = (versions.into_iter(), markers.into_iter());
     let mut written = String::with_capacity(text.len());
     written.push_str(text.get(..first).unwrap_or_default());
     for is_marker in are_markers {
         let next = if *is_marker { markers.next() } else { versions.next() };
-        written.push_str(next.and_then(|place| text.get(place)).unwrap_or_default());
+        written.push_str(next.and_then(|span| text.get(span)).unwrap_or_default());
     }
     // What stood between them and after them follows.
     let mut rest = first;
-    for place in positions {
-        written.push_str(text.get(rest..place.start).unwrap_or_default());
-        rest = place.end;
+    for span in positions {
+        written.push_str(text.get(rest..span.start).unwrap_or_default());
+        rest = span.end;
     }
     written.push_str(text.get(rest..).unwrap_or_default());
     written.into()

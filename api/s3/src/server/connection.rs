@@ -178,14 +178,14 @@ impl Server {
                         let (tls, shortage, keep_alive) = (tls.clone(), shortage.clone(), connection_set.keep_alive);
                         let (handler, mut stopped) = (handler.clone(), connection_set.stop.subscribe());
                         connection_set.connections.spawn(async move {
-                            let agreed = tokio::select! {
+                            let handshake = tokio::select! {
                                 // A request that has come is answered.
                                 biased;
-                                agreed = maybe_tls(stream, tls) => agreed,
+                                handshake = maybe_tls(stream, tls) => handshake,
                                 _ = stopped.wait_for(|&stop| stop) => return,
                                 () = permit.evicted() => return,
                             };
-                            match agreed {
+                            match handshake {
                                 Ok(stream) => {
                                     let peer = Arc::new(Peer::new(peer, tls_session(&stream)));
                                     let socket = Socket::new(stream, shortage);
@@ -216,14 +216,14 @@ async fn serve(
 ) {
     let (own_permit, client) = (permit.clone(), peer.clone());
     let peer = peer.address;
-    let spelling = header_case::extensions().await;
+    let header_case_map = header_case::extensions().await;
     let service = service_fn(move |request: Request<Incoming>| {
         let (handler, progress, busy) =
             (handler.clone(), own_permit.body_progress(), own_permit.start_request());
         let peer = client.clone();
         Box::pin(async move {
             let (mut response, watch) = handler.answer(request, &peer, progress).await?;
-            *response.extensions_mut() = spelling.clone();
+            *response.extensions_mut() = header_case_map.clone();
             Ok::<_, HttpError>(response.map(|body| busy.wrap_body(body, watch)))
         })
     });

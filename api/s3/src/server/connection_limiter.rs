@@ -46,7 +46,7 @@ pub struct ActiveRequest(Arc<ConnectionPermit>);
 /// The body of its answer, dropped with its last byte.
 pub struct ResponseBody {
     body: s3s::Body,
-    watch: Option<RequestTracker>,
+    tracker: Option<RequestTracker>,
     _active: ActiveRequest,
 }
 
@@ -75,16 +75,18 @@ impl ConnectionLimiter {
 
     /// Waits until one more connection is allowed.
     pub async fn acquire(self: &Arc<Self>) -> Arc<ConnectionPermit> {
-        let counted = loop {
-            if let Ok(counted) = self.free.clone().try_acquire_owned() {
-                break counted;
+        let semaphore_permit = loop {
+            if let Ok(semaphore_permit) = self.free.clone().try_acquire_owned() {
+                break semaphore_permit;
             }
             let longest_idle = self.idle.lock().pop_longest_idle();
             if let Some(eviction) = longest_idle.or_else(|| self.idle_senders.pop_longest_idle()) {
                 eviction.notify_one();
             }
-            if let Ok(Ok(counted)) = timeout(EVICTION_INTERVAL, self.free.clone().acquire_owned()).await {
-                break counted;
+            if let Ok(Ok(semaphore_permit)) =
+                timeout(EVICTION_INTERVAL, self.free.clone().acquire_owned()).await
+            {
+                break semaphore_permit;
             }
         };
         let (limiter, eviction) = (self.clone(), Arc::default());
@@ -92,7 +94,7 @@ impl ConnectionLimiter {
             limiter,
             evicted: eviction,
             idle: Mutex::default(),
-            _permit: counted,
+            _permit: semaphore_permit,
         });
         permit.mark_idle(Instant::now() + self.first_request_grace);
         permit
@@ -131,8 +133,8 @@ impl ConnectionPermit {
 
 impl ActiveRequest {
     /// The connection is busy until this answer is sent.
-    pub fn wrap_body(self, body: s3s::Body, watch: Option<RequestTracker>) -> ResponseBody {
-        ResponseBody { body, watch, _active: self }
+    pub fn wrap_body(self, body: s3s::Body, tracker: Option<RequestTracker>) -> ResponseBody {
+        ResponseBody { body, tracker, _active: self }
     }
 }
 
@@ -144,11 +146,11 @@ impl Body for ResponseBody {
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Self::Data>, Self::Error>>> {
-        let Self { body, watch, .. } = &mut *self;
-        let Some(watch) = watch else { return Pin::new(body).poll_frame(context) };
-        let polled = watch.in_trace(|| Pin::new(body).poll_frame(context));
+        let Self { body, tracker, .. } = &mut *self;
+        let Some(tracker) = tracker else { return Pin::new(body).poll_frame(context) };
+        let polled = tracker.in_trace(|| Pin::new(body).poll_frame(context));
         if let Poll::Ready(Some(Ok(frame))) = &polled {
-            watch.sent(frame.data_ref().map_or(0, Bytes::len));
+            tracker.sent(frame.data_ref().map_or(0, Bytes::len));
         }
         polled
     }

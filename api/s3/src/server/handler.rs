@@ -107,16 +107,16 @@ impl Handler {
         let tokens = Arc::new(TokenService::new(config.tokens.clone()));
         let operations = Operations::new(backend.clone(), &rules, tokens.clone());
         let domain = rules.domain.as_ref();
-        let uses = KeyUsageRecorder::new(backend.clone(), &config.region);
-        let normalized_service = builder(&uses, &operations, &limits, domain).build();
-        let refusing = builder(&uses, &operations, &limits, None);
-        let misaddressed = MisaddressedRequests::new(backend.clone(), domain, refusing);
-        let mut control = builder(&uses, &operations, &limits, None);
+        let key_usage = KeyUsageRecorder::new(backend.clone(), &config.region);
+        let normalized_service = builder(&key_usage, &operations, &limits, domain).build();
+        let rejecting = builder(&key_usage, &operations, &limits, None);
+        let misaddressed = MisaddressedRequests::new(backend.clone(), domain, rejecting);
+        let mut control = builder(&key_usage, &operations, &limits, None);
         control.set_validation(AnyBucketName);
         control.set_route(ControlRoute::new(backend.clone(), tokens.clone()));
-        let mut verifier = builder(&uses, &operations, &limits, domain);
+        let mut verifier = builder(&key_usage, &operations, &limits, domain);
         verifier.set_route(VerifyOnly);
-        let mut builder = builder(&uses, &operations, &limits, domain);
+        let mut builder = builder(&key_usage, &operations, &limits, domain);
         builder.set_route(Normalized(normalized_service));
         Ok(Self {
             service: builder.build(),
@@ -124,7 +124,7 @@ impl Handler {
             verifier: verifier.build(),
             misaddressed,
             users: ConnectedUsers::new(backend.clone()),
-            api: routes.api(uses, config),
+            api: routes.api(key_usage, config),
             cors: Cors::new(backend.clone(), rules.domain.as_ref()),
             console: routes.console(config),
             logs: Logs { audit: config.audit.clone(), buckets: config.audit.bucket_logs() },
@@ -195,8 +195,9 @@ impl Handler {
         {
             return Ok((page, None));
         }
-        let seen = self.logs.start_record(&parts, &arrival, peer, &progress, context);
-        let mut watch = self.metrics.track(&parts, &arrival.id, seen, (&self.rules, context.0), started);
+        let log_record = self.logs.start_record(&parts, &arrival, peer, &progress, context);
+        let mut tracker =
+            self.metrics.track(&parts, &arrival.id, log_record, (&self.rules, context.0), started);
         parts.extensions.insert(arrival);
         let method = parts.method.clone();
         let summary = RequestSummary::new(&parts, &id, self.rules.domain.as_deref());
@@ -206,7 +207,7 @@ impl Handler {
         let page = self.cors.capture_request(&parts);
         // An empty body is not asked for by "100 Continue". botocore takes the answer in its place, and then mistakes the next one that comes
         // by this connection.
-        let is_unasked = body.is_end_stream() && parts.headers.contains_key(EXPECT);
+        let skipped_continue = body.is_end_stream() && parts.headers.contains_key(EXPECT);
         if body.is_end_stream() {
             progress.mark_drained();
         }
@@ -214,12 +215,12 @@ impl Handler {
         // What is rare is apart: every request would carry room for it.
         let mut response = if audit_unavailable {
             reject(Rejection::new("ServiceUnavailable", UNAVAILABLE_MESSAGE).header("retry-after", "1"))?
-        } else if let Some(trace) = watch.trace() {
+        } else if let Some(trace) = tracker.trace() {
             Box::pin(trace::scope(Some(trace), self.dispatch(parts, body, &progress))).await?
         } else {
             self.dispatch(parts, body, &progress).await?
         };
-        if is_unasked || !progress.is_drained() || self.backend.is_draining() {
+        if skipped_continue || !progress.is_drained() || self.backend.is_draining() {
             // Said, so that the client does not send its next request into a connection that is about to close.
             response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
         }
@@ -227,7 +228,7 @@ impl Handler {
         let status = response.status().as_u16();
         if response.status() == StatusCode::INTERNAL_SERVER_ERROR {
             let error_body = response.body().bytes().unwrap_or_default();
-            warn!(%method, path = watch.path(), id, answer = %String::from_utf8_lossy(&error_body), "request failed");
+            warn!(%method, path = tracker.path(), id, answer = %String::from_utf8_lossy(&error_body), "request failed");
         }
         let headers = response.headers_mut();
         if let Some(page) = &page {
@@ -252,10 +253,10 @@ impl Handler {
         let transport = transport.unwrap_or_default();
         debug!(
             target: "tenfour_gateway::access",
-            peer = %peer.address, %method, path = watch.path(), transport, status, id, first_byte_us = started.elapsed().as_micros(),
+            peer = %peer.address, %method, path = tracker.path(), transport, status, id, first_byte_us = started.elapsed().as_micros(),
         );
-        watch.record_response(&response, &progress, audit_unavailable, || self.backend.config());
-        Ok((response, Some(watch)))
+        tracker.record_response(&response, &progress, audit_unavailable, || self.backend.config());
+        Ok((response, Some(tracker)))
     }
 
     /// Has the request answered by whom it is for.

@@ -34,7 +34,7 @@ pub struct Peer {
 impl Peer {
     /// By its connection.
     pub fn new(address: SocketAddr, tls: Option<&ServerConnection>) -> Self {
-        let agreed = |tls: &ServerConnection| {
+        let negotiated = |tls: &ServerConnection| {
             let version = match tls.protocol_version()?.as_str()? {
                 "TLSv1_2" => "TLSv1.2",
                 "TLSv1_3" => "TLSv1.3",
@@ -42,7 +42,7 @@ impl Peer {
             };
             Some((version, cipher(tls.negotiated_cipher_suite()?.suite().as_str()?)))
         };
-        Self { address, tls: tls.and_then(agreed) }
+        Self { address, tls: tls.and_then(negotiated) }
     }
 }
 
@@ -123,8 +123,8 @@ impl Logs {
         progress: &BodyProgress,
         (config, domain): (&Config, Option<&str>),
     ) -> Option<Box<RequestRecord>> {
-        let place = || host::bucket_and_path(&parts.headers, &parts.uri, domain);
-        let log = if config.settings.is_empty() { None } else { place() };
+        let bucket_and_path = || host::bucket_and_path(&parts.headers, &parts.uri, domain);
+        let log = if config.settings.is_empty() { None } else { bucket_and_path() };
         let log = log.and_then(|(bucket, _)| self.buckets.for_bucket(&bucket, config));
         if log.is_none() && !self.audit.is_enabled() {
             return None;
@@ -135,7 +135,7 @@ impl Logs {
             method: parts.method.clone(),
             uri: parts.uri.clone(),
             version: parts.version,
-            has_bucket_in_host: place().is_some_and(|(_, key)| key.len() + 1 == path.len()),
+            has_bucket_in_host: bucket_and_path().is_some_and(|(_, key)| key.len() + 1 == path.len()),
             is_copy: headers.contains_key("x-amz-copy-source"),
             bytes,
             object_bytes: number(headers, "x-amz-decoded-content-length").or(bytes),
@@ -166,7 +166,7 @@ impl RequestRecord {
         let status = response.status();
         let is_error = status.is_client_error() || status.is_server_error();
         let range = headers.get(CONTENT_RANGE).and_then(|range| range.to_str().ok());
-        let whole = range.and_then(|range| range.rsplit('/').next()?.parse().ok());
+        let total_size = range.and_then(|range| range.rsplit('/').next()?.parse().ok());
         let is_put = self.request.method == Method::PUT;
         let size = if is_put { self.request.object_bytes } else { number(headers, CONTENT_LENGTH.as_str()) };
         self.response = Some(LoggedResponse {
@@ -176,7 +176,7 @@ impl RequestRecord {
             access_key: self.request.claimed_key().filter(|key| is_public(key, config)),
             transport: headers.get(TRANSPORT).cloned(),
             version_id: headers.get("x-amz-version-id").cloned(),
-            object_size: whole.or(size).filter(|_| status.is_success()),
+            object_size: total_size.or(size).filter(|_| status.is_success()),
             first_byte_ms: self.elapsed_ms(),
         });
     }

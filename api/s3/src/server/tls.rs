@@ -114,25 +114,25 @@ impl Tls {
         let files = self.files.clone();
         let reading = tokio::task::spawn_blocking(move || files.read());
         // The runtime ends.
-        let Ok(found) = reading.await else { return Ok(false) };
-        let found = found?;
-        if found == self.current.load().pem {
+        let Ok(pem) = reading.await else { return Ok(false) };
+        let pem = pem?;
+        if pem == self.current.load().pem {
             return Ok(false);
         }
-        self.current.store(Arc::new(found.into_config(&self.files)?));
+        self.current.store(Arc::new(pem.into_config(&self.files)?));
         Ok(true)
     }
 
     /// Agrees with a client on keys. One that speaks plain HTTP is told so.
     pub async fn accept(&self, stream: TcpStream) -> io::Result<TlsStream<TcpStream>> {
-        let agree = async {
+        let handshake = async {
             let mut first = [0];
             if stream.peek(&mut first).await? == 1 && first[0] != HANDSHAKE_RECORD {
                 return reject_plain_http(stream).await;
             }
             TlsAcceptor::from(self.current.load().config.clone()).accept(stream).await
         };
-        tokio::time::timeout(HANDSHAKE_TIMEOUT.scaled(), agree).await?
+        tokio::time::timeout(HANDSHAKE_TIMEOUT.scaled(), handshake).await?
     }
 }
 
@@ -310,8 +310,8 @@ pub mod tests {
             stream.read_to_string(&mut response).await.unwrap();
             response
         };
-        let (loaded, response) = connect(&tls, client).await;
-        loaded.unwrap_err();
+        let (accepted, response) = connect(&tls, client).await;
+        accepted.unwrap_err();
         let (head, body) = response.split_once("\r\n\r\n").unwrap();
         assert!(head.starts_with("HTTP/1.1 400") && body.contains("https://"), "{response}");
         assert!(head.contains(&format!("content-length: {}", body.len())), "{response}");

@@ -101,13 +101,13 @@ fn operation(parts: &Parts, rules: &RequestRules) -> Operation {
             .filter(|path| !path.is_empty())
             .map(|path| path.split_once('/').map_or("", |(_, key)| key))
     };
-    let place = match key {
+    let resource_kind = match key {
         None => ResourceKind::Service,
         Some("") => ResourceKind::Bucket,
         Some(_) => ResourceKind::Object,
     };
     let is_copy = parts.method == Method::PUT && parts.headers.contains_key("x-amz-copy-source");
-    Operation::from_http(parts.method.as_str(), place, parts.uri.query(), is_copy)
+    Operation::from_http(parts.method.as_str(), resource_kind, parts.uri.query(), is_copy)
 }
 
 impl RequestTracker {
@@ -132,10 +132,10 @@ impl RequestTracker {
         let status = response.status();
         let is_error = status.is_client_error() || status.is_server_error();
         let transport = response.headers().get(TRANSPORT);
-        let is_moved = transport.is_some_and(|value| value.as_bytes().starts_with(b"http+verbs"));
+        let is_rdma = transport.is_some_and(|value| value.as_bytes().starts_with(b"http+verbs"));
         self.response = Some(ResponseSummary {
             status: status.as_u16(),
-            transport: if is_moved { RequestTransport::HttpVerbs } else { RequestTransport::Http },
+            transport: if is_rdma { RequestTransport::HttpVerbs } else { RequestTransport::Http },
             error: is_error.then(|| error_code(response)).flatten(),
             first_byte: self.started.elapsed(),
             received: if progress.is_drained() { self.length } else { 0 },
@@ -173,7 +173,7 @@ impl Drop for RequestTracker {
             sent: self.sent,
             bucket: self.bucket.as_deref(),
         };
-        self.telemetry.requests.record(&ended, || SlowRequest {
+        self.telemetry.requests.latencies(&ended, || SlowRequest {
             time_ms: now_ms().saturating_sub(took.as_millis() as u64),
             id: self.id.to_string(),
             path: self.path.clone(),

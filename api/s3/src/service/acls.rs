@@ -30,8 +30,8 @@ impl Operations {
         let access = access_request(&request, &request.input.bucket)?;
         let config = self.backend.refresh_config().await.map_err(s3)?;
         let bucket = access.check(&config).map_err(s3)?;
-        let list = bucket_acl(&bucket, &config.settings_of(bucket.id));
-        let (owner, grants) = self.acl_to_dto(&list);
+        let acl = bucket_acl(&bucket, &config.settings_of(bucket.id));
+        let (owner, grants) = self.acl_to_dto(&acl);
         Ok(S3Response::new(GetBucketAclOutput { owner: Some(owner), grants: Some(grants) }))
     }
 
@@ -42,9 +42,9 @@ impl Operations {
         let access = access_request(&request, &request.input.bucket)?;
         let (requested, named_owner) =
             requested_acl_and_owner(&request.headers, request.input.access_control_policy).map_err(s3)?;
-        let list = acls::for_bucket(&*self.backend, &access, &requested).await.map_err(s3)?;
-        check_owner_unchanged(named_owner.as_deref(), &list).map_err(s3)?;
-        let change = BucketChange::Document { name: ACL.to_owned(), text: list.to_text() };
+        let acl = acls::for_bucket(&*self.backend, &access, &requested).await.map_err(s3)?;
+        check_owner_unchanged(named_owner.as_deref(), &acl).map_err(s3)?;
+        let change = BucketChange::Document { name: ACL.to_owned(), text: acl.to_text() };
         buckets::change(&*self.backend, &access, change).await.map_err(s3)?;
         Ok(S3Response::new(PutBucketAclOutput::default()))
     }
@@ -56,10 +56,10 @@ impl Operations {
         let access = access_request(&request, &request.input.bucket)?;
         let key = translate::key(&request.input.key).map_err(s3)?;
         let version = translate::version(request.input.version_id.as_deref()).map_err(s3)?;
-        let reading = decrypt(&*self.backend, &access, &key, version, ReadRange::Head).await.map_err(s3)?;
+        let object = decrypt(&*self.backend, &access, &key, version, ReadRange::Head).await.map_err(s3)?;
         let bucket = access.resolve_bucket(&*self.backend).await.map_err(s3)?;
         let settings = self.backend.config().settings_of(bucket.id);
-        let (owner, grants) = self.acl_to_dto(&object_acl(&bucket, &settings, &reading.attributes));
+        let (owner, grants) = self.acl_to_dto(&object_acl(&bucket, &settings, &object.attributes));
         Ok(S3Response::new(GetObjectAclOutput {
             owner: Some(owner),
             grants: Some(grants),
@@ -76,11 +76,11 @@ impl Operations {
         let version = translate::version(request.input.version_id.as_deref()).map_err(s3)?;
         let (requested, named_owner) =
             requested_acl_and_owner(&request.headers, request.input.access_control_policy).map_err(s3)?;
-        let reading = decrypt(&*self.backend, &access, &key, version, ReadRange::Head).await.map_err(s3)?;
-        let list =
-            acls::for_object(&*self.backend, &access, &requested, &reading.attributes).await.map_err(s3)?;
-        check_owner_unchanged(named_owner.as_deref(), &list).map_err(s3)?;
-        let change = AttributeChange::Grants(list.to_text());
+        let object = decrypt(&*self.backend, &access, &key, version, ReadRange::Head).await.map_err(s3)?;
+        let acl =
+            acls::for_object(&*self.backend, &access, &requested, &object.attributes).await.map_err(s3)?;
+        check_owner_unchanged(named_owner.as_deref(), &acl).map_err(s3)?;
+        let change = AttributeChange::Grants(acl.to_text());
         amend::version(&*self.backend, &access, &key, version, change).await.map_err(s3)?;
         Ok(S3Response::new(PutObjectAclOutput::default()))
     }
@@ -92,12 +92,12 @@ impl Operations {
         sent: &HeaderMap,
         headers: &mut Headers,
     ) -> S3Result<()> {
-        let requested_acl_and_owner = requested_acl(sent).map_err(s3)?;
-        acls::admit(&*self.backend, access, &requested_acl_and_owner, headers).await.map_err(s3)
+        let requested = requested_acl(sent).map_err(s3)?;
+        acls::admit(&*self.backend, access, &requested, headers).await.map_err(s3)
     }
 
     /// A list as answers have it: its owner, and its grants.
-    fn acl_to_dto(&self, list: &Acl) -> (Owner, Vec<dto::Grant>) {
+    fn acl_to_dto(&self, acl: &Acl) -> (Owner, Vec<dto::Grant>) {
         let config = self.backend.config();
         let user = |id: &str| owner(id, config.users.get(id).map_or("", |user| user.display_name.as_str()));
         let grant = |grant: &Grant| {
@@ -112,7 +112,7 @@ impl Operations {
                 permission: Some(dto::Permission::from_static(grant.permission.name())),
             }
         };
-        (user(&list.owner), list.grants.iter().map(grant).collect())
+        (user(&acl.owner), acl.grants.iter().map(grant).collect())
     }
 }
 
@@ -137,10 +137,10 @@ fn requested_acl_and_owner(
 
 fn parse_grant(dto_grant: dto::Grant) -> Result<Grant, AclError> {
     let dto_grantee = dto_grant.grantee.ok_or(AclError::Malformed)?;
-    let named_owner =
+    let identifiers =
         [("id", dto_grantee.id), ("uri", dto_grantee.uri), ("emailAddress", dto_grantee.email_address)];
-    let mut named_owner = named_owner.into_iter().filter_map(|(kind, value)| Some((kind, value?)));
-    let (Some((kind, value)), None) = (named_owner.next(), named_owner.next()) else {
+    let mut identifiers = identifiers.into_iter().filter_map(|(kind, value)| Some((kind, value?)));
+    let (Some((kind, value)), None) = (identifiers.next(), identifiers.next()) else {
         return Err(AclError::Malformed);
     };
     let permission = dto_grant.permission.and_then(|permission| Permission::from_name(permission.as_str()));
@@ -148,9 +148,9 @@ fn parse_grant(dto_grant: dto::Grant) -> Result<Grant, AclError> {
 }
 
 /// Refuses a document that names another owner: nothing changes hands so.
-fn check_owner_unchanged(named_owner: Option<&str>, list: &Acl) -> Result<(), Rejection> {
+fn check_owner_unchanged(named_owner: Option<&str>, acl: &Acl) -> Result<(), Rejection> {
     match named_owner {
-        Some(named_owner) if named_owner != list.owner => Err(errors::rejection(
+        Some(named_owner) if named_owner != acl.owner => Err(errors::rejection(
             S3ErrorCode::AccessDenied,
             "Access Denied: the ACL names a different owner.",
         )),

@@ -49,13 +49,13 @@ impl Operations {
             limit: translate::list_limit(input.max_parts, "max-parts").map_err(s3)?,
         };
         let customer = self.customer_key_for_read(&request)?;
-        let mut reading =
+        let mut object =
             decrypt(&*self.backend, &access, &key, version, ReadRange::Head).await.map_err(s3)?;
         // Parts are told with their checksums.
         let has_checksums = has(ObjectAttributes::CHECKSUM) || has(ObjectAttributes::OBJECT_PARTS);
-        let detail = if has_checksums { ReadScope::Checksums } else { ReadScope::Metadata };
-        unlock(&*self.backend, &access, &mut reading, customer.as_ref(), detail).await.map_err(s3)?;
-        let OpenObject { manifest, attributes, version_id, parts, .. } = reading;
+        let scope = if has_checksums { ReadScope::Checksums } else { ReadScope::Metadata };
+        unlock(&*self.backend, &access, &mut object, customer.as_ref(), scope).await.map_err(s3)?;
+        let OpenObject { manifest, attributes, version_id, parts, .. } = object;
         let object_parts = match parts.filter(|_| has(ObjectAttributes::OBJECT_PARTS)) {
             Some(total) => {
                 Some(self.object_parts(&access, &key, (&manifest, attributes.id), total, parts_page).await?)

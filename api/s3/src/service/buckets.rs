@@ -121,9 +121,9 @@ impl Operations {
         let caller = requester(&request)?.with_condition_keys(condition_keys(&request).map_err(s3)?);
         let acl_request = requested_acl(&request.headers).map_err(s3)?;
         let ownership = parse_ownership(header(&request, "x-amz-object-ownership")).map_err(s3)?;
-        let started =
+        let initialized =
             acls::init_bucket(&*self.backend, (&caller, &name), ownership, &acl_request, &mut settings).await;
-        started.map_err(s3)?;
+        initialized.map_err(s3)?;
         if settings.documents.contains_key(TAGGING) {
             let config = self.backend.refresh_config().await.map_err(s3)?;
             caller.authorise(&config, "s3:TagResource", &format!("arn:aws:s3:::{name}")).map_err(s3)?;

@@ -65,8 +65,8 @@ impl Operations {
         request: &S3Request<T>,
         names: CustomerHeaders,
     ) -> S3Result<Option<CustomerKey>> {
-        let (headers, is_secret) = (as_sent(request), self.may_accept_customer_keys(&request.extensions));
-        request_headers::customer_key(|name| joined(headers, name), names, is_secret).map_err(s3)
+        let (headers, is_secure) = (as_sent(request), self.may_accept_customer_keys(&request.extensions));
+        request_headers::customer_key(|name| joined(headers, name), names, is_secure).map_err(s3)
     }
 
     /// The same, for a request that only reads: it cannot choose how the object is encrypted.

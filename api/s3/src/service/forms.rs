@@ -53,23 +53,24 @@ impl Operations {
             // Decided from the cache, so that anybody's forms cause no requests to the metadata service.
             access.resolve_bucket(&*self.backend).await.map_err(s3)?;
         }
-        let _turn = self.upload_permit(&access)?;
+        let _permit = self.upload_permit(&access)?;
         let expected = ExpectedDigests::from_headers(&sent).map_err(s3)?;
         let mut headers = stored_headers(&sent).map_err(s3)?;
         retention::admit(&*self.backend, &access, &headers).await.map_err(s3)?;
         self.apply_acl(&access, &sent, &mut headers).await?;
         let requested_encryption = self.requested_encryption(&request.extensions, &sent)?;
-        let encrypting =
+        let encryption =
             WriteEncryption::new(&*self.backend, &access, requested_encryption).await.map_err(s3)?;
-        encrypting.add_to_headers(&mut headers);
+        encryption.add_to_headers(&mut headers);
         let object = translate::key(key).map_err(s3)?;
-        let to = Destination::Object { key: object.clone(), headers, precondition: Precondition::None };
+        let destination =
+            Destination::Object { key: object.clone(), headers, precondition: Precondition::None };
         let kinds = if expected.kind().is_some() { &[][..] } else { &[DEFAULT_CHECKSUM] };
         let mut source = BodySource::from_form(file, &sizes, expected, kinds);
-        let stored = encrypting.store(&*self.backend, &access, to, &mut source).await;
+        let stored = encryption.store(&*self.backend, &access, destination, &mut source).await;
         let stored = stored.map_err(|error| s3(upload_error(error, &source, &sizes)))?;
 
-        let mut encryption_headers = encrypting.response_headers();
+        let mut encryption_headers = encryption.response_headers();
         encryption_headers.extend(stored.version_id.map(|id| ("x-amz-version-id", id.to_string())));
         for sum in &stored.summary.checksums {
             encryption_headers.extend([

@@ -2,7 +2,7 @@
 
 use super::lifecycle_rules;
 use super::operations::{Operations, access_request};
-use super::rdma_body::{BodyTransport, carrier};
+use super::rdma_body::{BodyTransport, body_transport};
 use super::translate::timestamp;
 use crate::body::payload::RawBody;
 use crate::errors::{self, s3};
@@ -128,7 +128,7 @@ impl Operations {
             return;
         }
         let body = request.extensions.get::<RawBody>().map_or(0, |body| body.payload().size);
-        let size = match carrier(&request.headers) {
+        let size = match body_transport(&request.headers) {
             Ok(BodyTransport::Rdma(memory)) if body == 0 => memory.bytes,
             _ => body,
         };

@@ -240,16 +240,16 @@ fn abort_days(input: &AbortIncompleteMultipartUpload, filter: &Filter) -> Result
 
 /// Rules of the older form stand alone, and no two of them do the same to one object.
 fn check_forms(rules: &[Rule]) -> Result<(), Rejection> {
-    let is_old = |rule: &Rule| rule.filter.form == FilterForm::Rule;
-    let first_is_old = rules.first().is_some_and(is_old);
-    if rules.iter().any(|rule| is_old(rule) != first_is_old) {
-        return Err(invalid(if first_is_old {
+    let is_legacy = |rule: &Rule| rule.filter.form == FilterForm::Rule;
+    let first_is_legacy = rules.first().is_some_and(is_legacy);
+    if rules.iter().any(|rule| is_legacy(rule) != first_is_legacy) {
+        return Err(invalid(if first_is_legacy {
             "Filter element can only be used in Lifecycle V2."
         } else {
             "Base level prefix cannot be used in Lifecycle V2, prefixes are only supported in the Filter."
         }));
     }
-    if !first_is_old {
+    if !first_is_legacy {
         return Ok(());
     }
     let actions: [(&str, HasAction); 3] = [

@@ -87,7 +87,7 @@ fn render_page(page: ListPage, key_encoding: KeyEncoding, owner: Option<&Owner>)
     rendered
 }
 
-pub(super) fn delimiter(value: Option<&String>) -> Option<String> {
+pub(super) fn non_empty_string(value: Option<&String>) -> Option<String> {
     value.filter(|text| !text.is_empty()).cloned()
 }
 
@@ -106,8 +106,8 @@ impl Operations {
         let limit = translate::list_limit(input.max_keys, "max-keys").map_err(s3)?;
         let page = PageRequest {
             prefix: input.prefix.clone().unwrap_or_default(),
-            delimiter: delimiter(input.delimiter.as_ref()),
-            after: delimiter(input.marker.as_ref()),
+            delimiter: non_empty_string(input.delimiter.as_ref()),
+            after: non_empty_string(input.marker.as_ref()),
             limit,
         };
         let found = listing::page(&*self.backend, &access, &page).await.map_err(s3)?;
@@ -143,11 +143,11 @@ impl Operations {
                     "The continuation token provided is incorrect",
                 ))
             })?),
-            None => delimiter(input.start_after.as_ref()),
+            None => non_empty_string(input.start_after.as_ref()),
         };
         let page = PageRequest {
             prefix: input.prefix.clone().unwrap_or_default(),
-            delimiter: delimiter(input.delimiter.as_ref()),
+            delimiter: non_empty_string(input.delimiter.as_ref()),
             after,
             limit,
         };
@@ -206,12 +206,12 @@ impl Operations {
         let input = request.input;
         let key_encoding = KeyEncoding::new(input.encoding_type.as_ref())?;
         let limit = translate::list_limit(input.max_uploads, "max-uploads").map_err(s3)?;
-        let upload_marker = delimiter(input.upload_id_marker.as_ref());
+        let upload_marker = non_empty_string(input.upload_id_marker.as_ref());
         let marker = upload_marker.map(|text| translate::upload(&text)).transpose().map_err(s3)?;
         let page = upload_listing::UploadsRequest {
             prefix: input.prefix.clone().unwrap_or_default(),
-            delimiter: delimiter(input.delimiter.as_ref()),
-            after: delimiter(input.key_marker.as_ref()).map(|key| (key, marker)),
+            delimiter: non_empty_string(input.delimiter.as_ref()),
+            after: non_empty_string(input.key_marker.as_ref()).map(|key| (key, marker)),
             limit,
         };
         let found = upload_listing::list(&*self.backend, &access, &page).await.map_err(s3)?;

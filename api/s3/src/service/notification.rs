@@ -25,8 +25,10 @@ impl Operations {
     ) -> S3Result<S3Response<GetBucketNotificationConfigurationOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
         let settings = buckets::settings(&*self.backend, &access).await.map_err(s3)?;
-        let rules = settings.documents.get(DOCUMENT).map(|text| NotificationRules::from_text(text).0);
-        let queues = rules.map(|rules| rules.into_iter().map(rule_to_dto).collect());
+        let notification_rules =
+            settings.documents.get(DOCUMENT).map(|text| NotificationRules::from_text(text).0);
+        let queues = notification_rules
+            .map(|notification_rules| notification_rules.into_iter().map(rule_to_dto).collect());
         let output = GetBucketNotificationConfigurationOutput {
             queue_configurations: queues,
             ..GetBucketNotificationConfigurationOutput::default()
@@ -42,23 +44,23 @@ impl Operations {
         let access = access_request(&request, &request.input.bucket)?;
         buckets::find(&*self.backend, &access).await.map_err(s3)?;
         let input = request.input;
-        let rules = rules(input.notification_configuration).map_err(s3)?;
-        rules.check().map_err(|error| s3(invalid(error.to_string())))?;
-        let names = self.targets(&rules).map_err(s3)?;
+        let notification_rules = parse_rules_from_dto(input.notification_configuration).map_err(s3)?;
+        notification_rules.check().map_err(|error| s3(invalid(error.to_string())))?;
+        let names = self.targets(&notification_rules).map_err(s3)?;
         if input.skip_destination_validation != Some(true) {
             let id = request.extensions.get::<RequestContext>().map_or("", |arrival| &*arrival.id);
             for name in &names {
                 self.send_test_event(name, &input.bucket, id).await.map_err(s3)?;
             }
         }
-        let text = (!rules.0.is_empty()).then(|| rules.to_text());
+        let text = (!notification_rules.0.is_empty()).then(|| notification_rules.to_text());
         let change = BucketChange::Document { name: DOCUMENT.to_owned(), text };
         buckets::change(&*self.backend, &access, change).await.map_err(s3)?;
         Ok(S3Response::new(PutBucketNotificationConfigurationOutput::default()))
     }
 
     /// The targets that rules name, each once.
-    fn targets(&self, rules: &NotificationRules) -> Result<BTreeSet<String>, Rejection> {
+    fn targets(&self, notification_rules: &NotificationRules) -> Result<BTreeSet<String>, Rejection> {
         let known = self.backend.event_targets();
         let target = |rule: &Rule| match parse_arn(&rule.arn) {
             Some((name, kind)) if known.has_kind(name, kind) => Ok(name.to_owned()),
@@ -71,7 +73,7 @@ impl Operations {
                 rule.arn
             ))),
         };
-        rules.0.iter().map(target).collect()
+        notification_rules.0.iter().map(target).collect()
     }
 
     async fn send_test_event(&self, target: &str, bucket: &str, id: &str) -> Result<(), Rejection> {
@@ -96,7 +98,7 @@ fn destination_error(target: &str, reason: &str) -> Rejection {
     invalid(format!("Unable to validate the following destination configurations: {target}: {reason}"))
 }
 
-fn rules(input: NotificationConfiguration) -> Result<NotificationRules, Rejection> {
+fn parse_rules_from_dto(input: NotificationConfiguration) -> Result<NotificationRules, Rejection> {
     let is_other = input.topic_configurations.is_some_and(|list| !list.is_empty())
         || input.lambda_function_configurations.is_some_and(|list| !list.is_empty())
         || input.event_bridge_configuration.is_some();

@@ -37,7 +37,7 @@ impl Operations {
         request: S3Request<PutObjectInput>,
     ) -> S3Result<S3Response<PutObjectOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
-        let _turn = self.upload_permit(&access)?;
+        let _permit = self.upload_permit(&access)?;
         let mut headers = stored_headers(as_sent(&request)).map_err(s3)?;
         if attributes::requests_lock(&headers) {
             require_checksum(&request.headers).map_err(s3)?;
@@ -45,18 +45,18 @@ impl Operations {
         retention::admit(&*self.backend, &access, &headers).await.map_err(s3)?;
         self.apply_acl(&access, as_sent(&request), &mut headers).await?;
         let requested_encryption = self.requested_encryption(&request.extensions, as_sent(&request))?;
-        let encrypting =
+        let encryption =
             WriteEncryption::new(&*self.backend, &access, requested_encryption).await.map_err(s3)?;
-        encrypting.add_to_headers(&mut headers);
+        encryption.add_to_headers(&mut headers);
         let (key, precondition) =
             (translate::key(&request.input.key).map_err(s3)?, precondition(&request.input)?);
         let access = reading::with_conditional_access(&*self.backend, &access, &key, &precondition)
             .await
             .map_err(s3)?;
-        let to = Destination::Object { key, headers, precondition };
+        let destination = Destination::Object { key, headers, precondition };
         let kinds = if has_checksum_header(&request.headers) { &[][..] } else { &[DEFAULT_CHECKSUM] };
-        let (stored, mut headers) = self.store(&request, &access, (to, &encrypting), kinds).await?;
-        headers.extend(to_header_map(encrypting.response_headers()));
+        let (stored, mut headers) = self.store(&request, &access, (destination, &encryption), kinds).await?;
+        headers.extend(to_header_map(encryption.response_headers()));
         self.add_expiration_header_for_put(&mut headers, &access, &request, stored.modified_ms);
         let sums = ChecksumFields::new(&stored.summary.checksums);
         let output = PutObjectOutput {
@@ -123,8 +123,8 @@ impl Operations {
         if access.requester().is_anonymous() && deletions.is_empty() {
             return Err(s3(AccessError::Denied));
         }
-        let requested_encryption = deletions.iter().map(|(deletion, _)| deletion.clone()).collect();
-        let outcomes = delete::many(&*self.backend, &access, requested_encryption).await;
+        let to_delete = deletions.iter().map(|(deletion, _)| deletion.clone()).collect();
+        let outcomes = delete::many(&*self.backend, &access, to_delete).await;
         for ((_, name), outcome) in deletions.into_iter().zip(outcomes) {
             match outcome {
                 Ok(_) if quiet => {}
@@ -158,7 +158,7 @@ impl Operations {
         let customer = self.customer_key(&request, COPY_SOURCE_KEY_HEADERS)?;
         let origin = CopyOrigin { conditions, customer, ..origin(&request, &input.copy_source)? };
         let requested_encryption = self.requested_encryption(&request.extensions, as_sent(&request))?;
-        let replaces = match input.metadata_directive.as_ref().map(MetadataDirective::as_str) {
+        let replaces_metadata = match input.metadata_directive.as_ref().map(MetadataDirective::as_str) {
             None | Some(MetadataDirective::COPY) => false,
             Some(MetadataDirective::REPLACE) => true,
             Some(_) => {
@@ -178,7 +178,8 @@ impl Operations {
                 )));
             }
         };
-        let changes = replaces || replaces_tags || input.storage_class.is_some() || origin.version.is_some();
+        let changes =
+            replaces_metadata || replaces_tags || input.storage_class.is_some() || origin.version.is_some();
         let changes = changes || requested_encryption.is_some() || input.checksum_algorithm.is_some();
         let is_in_place = origin.key == key && origin.access.bucket() == access.bucket();
         // As in S3, the bucket's default encryption counts as if the request had asked for it.
@@ -198,15 +199,16 @@ impl Operations {
         let mut sent = stored_headers(as_sent(&request)).map_err(s3)?;
         retention::admit(&*self.backend, &access, &sent).await.map_err(s3)?;
         self.apply_acl(&access, as_sent(&request), &mut sent).await?;
-        let encrypting =
+        let encryption =
             WriteEncryption::new(&*self.backend, &access, requested_encryption).await.map_err(s3)?;
-        encrypting.add_to_headers(&mut sent);
+        encryption.add_to_headers(&mut sent);
         let (new_headers, new_attributes) = attributes::split(sent);
-        let announced = translate::upload_checksum(input.checksum_algorithm.as_ref(), None).map_err(s3)?;
+        let requested_checksum =
+            translate::upload_checksum(input.checksum_algorithm.as_ref(), None).map_err(s3)?;
         let target = |manifest: &Manifest, source_attributes: &Attributes| {
             let known = manifest.checksums.first().map(|checksum| checksum.kind);
-            let kind = announced.map(|(kind, _)| kind).or(known).unwrap_or(DEFAULT_CHECKSUM);
-            let headers = if replaces { new_headers } else { manifest.headers.clone() };
+            let kind = requested_checksum.map(|(kind, _)| kind).or(known).unwrap_or(DEFAULT_CHECKSUM);
+            let headers = if replaces_metadata { new_headers } else { manifest.headers.clone() };
             // The source may have changed since its tags were read.
             let access = if replaces_tags {
                 access.clone()
@@ -225,7 +227,7 @@ impl Operations {
             let destination = Destination::Object { key: key.clone(), headers, precondition };
             Ok(CopyTarget { destination, checksum_kinds: vec![kind] })
         };
-        let copied = self.copies.run(&*self.backend, &origin, &access, &encrypting, target).await;
+        let copied = self.copies.run(&*self.backend, &origin, &access, &encryption, target).await;
         let (stored, source) = copied.map_err(s3)?;
         let sums = ChecksumFields::new(&stored.summary.checksums);
         let result = CopyObjectResult {
@@ -245,7 +247,7 @@ impl Operations {
             ..CopyObjectOutput::default()
         };
         let mut headers = headers::transport(stored.transports);
-        headers.extend(to_header_map(encrypting.response_headers()));
+        headers.extend(to_header_map(encryption.response_headers()));
         headers.extend(self.expiration_headers(&access, &key).await);
         Ok(S3Response::with_headers(output, headers))
     }

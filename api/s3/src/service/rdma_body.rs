@@ -44,7 +44,7 @@ pub(super) enum BodyTransport {
 }
 
 /// What a request asks for.
-pub(super) fn carrier(headers: &HeaderMap) -> S3Result<BodyTransport> {
+pub(super) fn body_transport(headers: &HeaderMap) -> S3Result<BodyTransport> {
     if let Some(value) = headers.get(TOKEN) {
         return parse_descriptor(value);
     }
@@ -128,7 +128,7 @@ impl Operations {
         destination: (Destination, &WriteEncryption),
         default_kinds: &[ChecksumKind],
     ) -> S3Result<(Stored, HeaderMap)> {
-        let carrier = carrier(as_sent(request))?;
+        let carrier = body_transport(as_sent(request))?;
         let is_empty = request.extensions.get::<RawBody>().is_none_or(|body| body.payload().size == 0);
         let reason = match carrier {
             BodyTransport::Rdma(memory) if is_empty => {
@@ -149,8 +149,8 @@ impl Operations {
             BodyTransport::Http => None,
         };
         let (mut source, has_signed_chunks) = open_body(request, default_kinds)?;
-        let (destination, encrypting) = destination;
-        let stored = encrypting.store(&*self.backend, access, destination, &mut source).await;
+        let (destination, encryption) = destination;
+        let stored = encryption.store(&*self.backend, access, destination, &mut source).await;
         let stored = stored.map_err(|error| write_error(error, has_signed_chunks))?;
         let mut headers = headers::transport(stored.transports);
         if let Some(reason) = reason {
@@ -164,7 +164,7 @@ impl Operations {
         &self,
         request: &S3Request<T>,
         access: &AccessRequest,
-        (mut destination, encrypting): (Destination, &WriteEncryption),
+        (mut destination, encryption): (Destination, &WriteEncryption),
         (memory, default_kinds): (TokenMemory, &[ChecksumKind]),
     ) -> S3Result<(Stored, HeaderMap)> {
         check_no_body(request)?;
@@ -183,7 +183,7 @@ impl Operations {
         let owner = requester(request)?.access_key;
         let source = self.tokens.pull(&owner, &memory, checks).await;
         let mut source = source.map_err(|rejection| s3(self.count_error(rejection)))?;
-        let stored = encrypting.store(&*self.backend, access, destination, &mut source).await;
+        let stored = encryption.store(&*self.backend, access, destination, &mut source).await;
         if stored.is_err() {
             source.drain().await;
         }

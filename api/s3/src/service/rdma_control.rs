@@ -91,7 +91,7 @@ impl S3Route for ControlRoute {
         };
         let requester = Requester::new(&credentials.access_key, credentials.secret_key.expose());
         let requester =
-            requester.with_arrival(request.extensions.get()).with_session(request.extensions.get());
+            requester.with_request_context(request.extensions.get()).with_session(request.extensions.get());
         match self.answer(&request, &requester).await {
             Ok(reply) => {
                 let mut response = S3Response::with_headers(Body::empty(), reply.headers);
@@ -172,16 +172,16 @@ impl ControlRoute {
         }
         match (prepare.op, target.part) {
             (Op::Get, _) => {
-                let mut credentials =
+                let mut object =
                     decrypt(&*self.backend, &access, &target.key, target.version, ReadRange::Head).await?;
-                unlock(&*self.backend, &access, &mut credentials, None, ReadScope::Metadata).await?;
-                let size = credentials.manifest.size;
+                unlock(&*self.backend, &access, &mut object, None, ReadScope::Metadata).await?;
+                let size = object.manifest.size;
                 if prepare.offset + prepare.bytes > size {
                     return Err(ReadError::Range { size }.into());
                 }
             }
             (Op::Put, Some((upload, _))) => {
-                self.part(&access, &target.key, upload).await?;
+                self.part_settings(&access, &target.key, upload).await?;
             }
             (Op::Put, None) => {}
         }
@@ -198,7 +198,7 @@ impl ControlRoute {
         let mut transfer = self.tokens.ready(&requester.access_key, &ready).await?;
         let target = TransferTarget::from_prepare(transfer.prepare())?;
         let access = target.access_request(requester, transfer.prepare().op)?;
-        let (moved, etag) = match transfer.prepare().op {
+        let (extra_headers, etag) = match transfer.prepare().op {
             Op::Get => self.send(&access, &target, &transfer).await?,
             Op::Put => self.store(&access, target, &mut transfer).await?,
         };
@@ -211,7 +211,7 @@ impl ControlRoute {
                 (ETAG, etag),
             ],
         );
-        reply.headers.extend(moved);
+        reply.headers.extend(extra_headers);
         Ok(reply)
     }
 
@@ -223,16 +223,16 @@ impl ControlRoute {
     ) -> Result<(HeaderMap, String), Rejection> {
         let Prepare { bytes, offset, .. } = *transfer.prepare();
         let requested = ReadRange::From(offset, Some(offset + bytes));
-        let mut reading = decrypt(&*self.backend, access, &target.key, target.version, requested).await?;
-        if reading.range != (offset, offset + bytes) {
-            return Err(ReadError::Range { size: reading.manifest.size }.into());
+        let mut object = decrypt(&*self.backend, access, &target.key, target.version, requested).await?;
+        if object.range != (offset, offset + bytes) {
+            return Err(ReadError::Range { size: object.manifest.size }.into());
         }
-        unlock(&*self.backend, access, &mut reading, None, ReadScope::Bytes).await?;
-        transfer.deliver(&mut *reading.body, bytes).await?;
+        unlock(&*self.backend, access, &mut object, None, ReadScope::Bytes).await?;
+        transfer.deliver(&mut *object.body, bytes).await?;
         let counters = self.tokens.counters();
         counters.gets.fetch_add(1, Ordering::Relaxed);
-        let etag = format!("\"{}\"", reading.manifest.etag);
-        Ok((transfer_headers(counters, "200", bytes, reading.transports), etag))
+        let etag = format!("\"{}\"", object.manifest.etag);
+        Ok((transfer_headers(counters, "200", bytes, object.transports), etag))
     }
 
     async fn store(
@@ -242,23 +242,23 @@ impl ControlRoute {
         transfer: &mut NegotiatedTransfer,
     ) -> Result<(HeaderMap, String), Rejection> {
         let bytes = transfer.prepare().bytes;
-        let (to, kind, encrypting) = match target.part {
+        let (destination, kind, encryption) = match target.part {
             Some((upload, number)) => {
-                let (kind, encrypting) = self.part(access, &target.key, upload).await?;
-                (Destination::Part { key: target.key, upload, number }, kind, encrypting)
+                let (kind, encryption) = self.part_settings(access, &target.key, upload).await?;
+                (Destination::Part { key: target.key, upload, number }, kind, encryption)
             }
             None => {
-                let encrypting = WriteEncryption::new(&*self.backend, access, None).await?;
+                let encryption = WriteEncryption::new(&*self.backend, access, None).await?;
                 let (mut headers, precondition) = (Headers::default(), Precondition::None);
-                encrypting.add_to_headers(&mut headers);
-                let to = Destination::Object { key: target.key, headers, precondition };
-                (to, ChecksumKind::Crc64Nvme, encrypting)
+                encryption.add_to_headers(&mut headers);
+                let destination = Destination::Object { key: target.key, headers, precondition };
+                (destination, ChecksumKind::Crc64Nvme, encryption)
             }
         };
         let mut source = transfer
             .receive(ExpectedChecksums { stored_kinds: vec![kind], ..ExpectedChecksums::default() })
             .await?;
-        let stored = encrypting.store(&*self.backend, access, to, &mut source).await;
+        let stored = encryption.store(&*self.backend, access, destination, &mut source).await;
         let stored = stored.map_err(|error| source.map_error(error))?;
         let counters = self.tokens.counters();
         counters.puts.fetch_add(1, Ordering::Relaxed);
@@ -267,7 +267,7 @@ impl ControlRoute {
     }
 
     /// The kind of checksum that parts of an upload have, and how they are encrypted.
-    async fn part(
+    async fn part_settings(
         &self,
         access: &AccessRequest,
         key: &ObjectKey,
@@ -332,12 +332,12 @@ impl TransferTarget {
         };
         let actions = actions::for_operation(operation, self.version.is_some()).unwrap_or_default();
         let access = requester.access_request(bucket_name(&self.bucket)?, None);
-        let credentials = [
+        let keys = [
             condition_keys::from_operation(operation),
             condition_keys::from_version(self.version_id.as_deref()),
         ]
         .concat();
-        Ok(access.for_actions(actions, Some(self.key.as_str())).with_condition_keys(credentials))
+        Ok(access.for_actions(actions, Some(self.key.as_str())).with_condition_keys(keys))
     }
 }
 

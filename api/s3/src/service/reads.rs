@@ -2,7 +2,7 @@
 
 use super::encryption::to_header_map;
 use super::operations::{Operations, access_request, header};
-use super::rdma_body::{BodyTransport, carrier};
+use super::rdma_body::{BodyTransport, body_transport};
 use super::translate;
 use crate::body::expected::to_header_value;
 use crate::errors::{self, s3};
@@ -18,14 +18,14 @@ use s3s::{Body, S3Error, S3ErrorCode, S3Request, S3Response, S3Result};
 use tenfour_kms::CustomerKey;
 use tenfour_ops::conditions::Conditions;
 use tenfour_ops::lifecycle::Subject;
-use tenfour_ops::reading::{Known, ReadOutcome, ReadRequest};
+use tenfour_ops::reading::{ObjectMetadata, ReadOutcome, ReadRequest};
 use tenfour_ops::requester::{AccessRequest, Requester};
 use tenfour_ops::transfer::{OpenObject, ReadError, ReadRange, Sink};
 use tenfour_ops::{checksum, reading};
 use tenfour_types::ObjectKey;
 
 /// Headers of the answer that a query may replace.
-const REPLACEABLE: [(&str, &str); 6] = [
+const OVERRIDABLE_HEADERS: [(&str, &str); 6] = [
     ("content-type", "response-content-type"),
     ("content-language", "response-content-language"),
     ("expires", "response-expires"),
@@ -52,7 +52,7 @@ fn build_read_request<T>(
 /// The object, or 304.
 fn opened(opened: ReadOutcome) -> S3Result<(ReadRange, OpenObject)> {
     match opened {
-        ReadOutcome::Reading(requested, reading) => Ok((requested, reading)),
+        ReadOutcome::Reading(requested, object) => Ok((requested, object)),
         ReadOutcome::NotModified(known) => Err(not_modified(&known)),
     }
 }
@@ -63,7 +63,7 @@ impl Operations {
         request: S3Request<GetObjectInput>,
     ) -> S3Result<S3Response<GetObjectOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
-        let replaced = replaced(&request.uri, access.requester())?;
+        let replaced = header_overrides(&request.uri, access.requester())?;
         let input = &request.input;
         let key = translate::key(&input.key).map_err(s3)?;
         let conditions = translate::conditions(
@@ -76,16 +76,15 @@ impl Operations {
         let version = input.version_id.as_ref();
         let read_request =
             build_read_request(&request, input.range, input.part_number, version, conditions, customer)?;
-        let carrier = carrier(as_sent(&request))?;
-        let (requested, reading) =
-            opened(read_request.get(&*self.backend, &access, &key).await.map_err(s3)?)?;
-        let OpenObject { manifest, attributes, version_id, parts, range, transports, mut body } = reading;
+        let transport_choice = body_transport(as_sent(&request))?;
+        let (requested, object) = opened(read_request.get(&*self.backend, &access, &key).await.map_err(s3)?)?;
+        let OpenObject { manifest, attributes, version_id, parts, range, transports, mut body } = object;
         let response = ObjectResponse {
             manifest: &manifest,
             attributes: &access.visible(&self.backend.config(), &attributes),
             version_id,
             parts: input.part_number.and(parts),
-            range: partial(requested, range, manifest.size),
+            range: response_range(requested, range, manifest.size),
             checksums: input.checksum_mode.is_some(),
             overrides: &replaced,
             customer: read_request.key.as_ref(),
@@ -100,7 +99,7 @@ impl Operations {
         // The library sets 206 by this field; its value is that of ours.
         let content_range =
             headers.get("content-range").and_then(|value| value.to_str().ok()).map(str::to_owned);
-        let (declined, is_delivered) = match carrier {
+        let (declined, is_delivered) = match transport_choice {
             BodyTransport::Rdma(memory) => {
                 let response = (&mut headers, content_range.is_some(), range.1 - range.0, transports);
                 let declined = Box::pin(self.deliver(&request, &memory, &mut *body, response)).await?;
@@ -125,7 +124,7 @@ impl Operations {
         request: S3Request<HeadObjectInput>,
     ) -> S3Result<S3Response<HeadObjectOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
-        let replaced = replaced(&request.uri, access.requester())?;
+        let replaced = header_overrides(&request.uri, access.requester())?;
         let input = &request.input;
         let key = translate::key(&input.key).map_err(s3)?;
         let conditions = translate::conditions(
@@ -139,9 +138,9 @@ impl Operations {
         let read_request =
             build_read_request(&request, input.range, input.part_number, version, conditions, customer)?;
         let read_request = ReadRequest { checksums: input.checksum_mode.is_some(), ..read_request };
-        let (requested, reading) =
+        let (requested, object) =
             opened(read_request.head(&*self.backend, &access, &key).await.map_err(s3)?)?;
-        let OpenObject { manifest, attributes, version_id, parts, range, body, .. } = reading;
+        let OpenObject { manifest, attributes, version_id, parts, range, body, .. } = object;
         drop(body);
         let range = match requested {
             ReadRange::Part(_) => range,
@@ -150,7 +149,7 @@ impl Operations {
                 requested.resolve(size).ok_or_else(|| s3(ReadError::Range { size }))?
             }
         };
-        let range = partial(requested, range, manifest.size);
+        let range = response_range(requested, range, manifest.size);
         let reply = ObjectResponse {
             manifest: &manifest,
             attributes: &access.visible(&self.backend.config(), &attributes),
@@ -202,7 +201,7 @@ impl Operations {
     }
 }
 
-fn not_modified(Known { manifest, attributes, version_id }: &Known) -> S3Error {
+fn not_modified(ObjectMetadata { manifest, attributes, version_id }: &ObjectMetadata) -> S3Error {
     let mut error = S3Error::new(S3ErrorCode::NotModified);
     let version_id = *version_id;
     let response = ObjectResponse {
@@ -223,7 +222,7 @@ fn not_modified(Known { manifest, attributes, version_id }: &Known) -> S3Error {
 }
 
 /// The range to name in the answer: none when the whole object was asked for, or there is no byte to name.
-fn partial(requested: ReadRange, range: (u64, u64), size: u64) -> Option<(u64, u64)> {
+fn response_range(requested: ReadRange, range: (u64, u64), size: u64) -> Option<(u64, u64)> {
     match requested {
         ReadRange::Head | ReadRange::All => None,
         _ if size == 0 => None,
@@ -232,10 +231,11 @@ fn partial(requested: ReadRange, range: (u64, u64), size: u64) -> Option<(u64, u
 }
 
 /// The headers that a query replaces. Only who signs may: strangers would choose what a browser takes a public object for.
-fn replaced(uri: &Uri, requester: &Requester) -> S3Result<Vec<(&'static str, String)>> {
+fn header_overrides(uri: &Uri, requester: &Requester) -> S3Result<Vec<(&'static str, String)>> {
     let query = Query::parse(uri.query());
     let value = |parameter: &str| query.as_ref().and_then(|query| query.get(parameter)).map(str::to_owned);
-    let overrides = REPLACEABLE.into_iter().filter_map(|(name, parameter)| Some((name, value(parameter)?)));
+    let overrides =
+        OVERRIDABLE_HEADERS.into_iter().filter_map(|(name, parameter)| Some((name, value(parameter)?)));
     let replaced: Vec<_> = overrides.collect();
     if requester.is_anonymous() && !replaced.is_empty() {
         let text = "Request specific response headers cannot be used for anonymous GET requests.";

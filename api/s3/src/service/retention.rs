@@ -140,8 +140,8 @@ impl Operations {
         retention::require_object_lock(&*self.backend, access).await.map_err(s3)?;
         let key = translate::key(key).map_err(s3)?;
         let version = translate::version(version).map_err(s3)?;
-        let reading = decrypt(&*self.backend, access, &key, version, ReadRange::Head).await.map_err(s3)?;
-        Ok(reading.attributes)
+        let object = decrypt(&*self.backend, access, &key, version, ReadRange::Head).await.map_err(s3)?;
+        Ok(object.attributes)
     }
 }
 

@@ -59,7 +59,10 @@ impl Operations {
     }
 
     /// There is nothing to tell or to remove.
-    pub(super) async fn nothing<I: Send, O: Default>(&self, _: S3Request<I>) -> S3Result<S3Response<O>> {
+    pub(super) async fn empty_response<I: Send, O: Default>(
+        &self,
+        _: S3Request<I>,
+    ) -> S3Result<S3Response<O>> {
         Ok(S3Response::new(O::default()))
     }
 
@@ -78,10 +81,10 @@ impl Operations {
         request: S3Request<GetBucketAccelerateConfigurationInput>,
     ) -> S3Result<S3Response<GetBucketAccelerateConfigurationOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
-        let known = self.setting(&access, ACCELERATE).await?;
-        let known =
-            known.map(|text| parse_document::<AccelerateConfiguration>(&text)).transpose().map_err(s3)?;
-        let status = known.and_then(|known| known.status);
+        let stored = self.setting(&access, ACCELERATE).await?;
+        let stored =
+            stored.map(|text| parse_document::<AccelerateConfiguration>(&text)).transpose().map_err(s3)?;
+        let status = stored.and_then(|stored| stored.status);
         Ok(S3Response::new(GetBucketAccelerateConfigurationOutput { status, request_charged: None }))
     }
 

@@ -347,19 +347,19 @@ mod tests {
 
     #[test]
     fn invalid_checksum_combinations_are_rejected() {
-        let requested_type = |kind: &'static str, requested_type: Option<&'static str>| {
+        let check = |kind: &'static str, check: Option<&'static str>| {
             upload_checksum(
                 Some(&dto::ChecksumAlgorithm::from_static(kind)),
-                requested_type.map(dto::ChecksumType::from_static).as_ref(),
+                check.map(dto::ChecksumType::from_static).as_ref(),
             )
         };
         assert_eq!(upload_checksum(None, None).unwrap(), None);
-        assert_eq!(requested_type("CRC32", None).unwrap(), Some((ChecksumKind::Crc32, false)));
-        assert_eq!(requested_type("CRC64NVME", None).unwrap(), Some((ChecksumKind::Crc64Nvme, true)));
-        assert_eq!(requested_type("CRC32", Some("FULL_OBJECT")).unwrap(), Some((ChecksumKind::Crc32, true)));
-        assert!(requested_type("SHA256", Some("FULL_OBJECT")).is_err());
-        assert!(requested_type("CRC64NVME", Some("COMPOSITE")).is_err());
-        assert!(requested_type("MD4", None).is_err());
+        assert_eq!(check("CRC32", None).unwrap(), Some((ChecksumKind::Crc32, false)));
+        assert_eq!(check("CRC64NVME", None).unwrap(), Some((ChecksumKind::Crc64Nvme, true)));
+        assert_eq!(check("CRC32", Some("FULL_OBJECT")).unwrap(), Some((ChecksumKind::Crc32, true)));
+        assert!(check("SHA256", Some("FULL_OBJECT")).is_err());
+        assert!(check("CRC64NVME", Some("COMPOSITE")).is_err());
+        assert!(check("MD4", None).is_err());
     }
 
     #[test]

@@ -45,13 +45,13 @@ impl Operations {
         retention::admit(&*self.backend, &access, &headers).await.map_err(s3)?;
         self.apply_acl(&access, as_sent(&request), &mut headers).await?;
         let requested_encryption = self.requested_encryption(&request.extensions, as_sent(&request))?;
-        let encrypting =
+        let encryption =
             WriteEncryption::new(&*self.backend, &access, requested_encryption).await.map_err(s3)?;
         let input = request.input;
         let key = translate::key(&input.key).map_err(s3)?;
         let checksum =
             upload_checksum(input.checksum_algorithm.as_ref(), input.checksum_type.as_ref()).map_err(s3)?;
-        let created = upload::create(&*self.backend, &access, &key, headers, &encrypting, checksum).await;
+        let created = upload::create(&*self.backend, &access, &key, headers, &encryption, checksum).await;
         let id = created.map_err(s3)?;
         let (abort_date, abort_rule_id) = self.abort_date_and_rule(&access, &key, now_ms()).unzip();
         let output = CreateMultipartUploadOutput {
@@ -64,7 +64,7 @@ impl Operations {
             abort_rule_id: abort_rule_id.flatten(),
             ..CreateMultipartUploadOutput::default()
         };
-        Ok(S3Response::with_headers(output, to_header_map(encrypting.response_headers())))
+        Ok(S3Response::with_headers(output, to_header_map(encryption.response_headers())))
     }
 
     pub(super) async fn on_upload_part(
@@ -79,11 +79,12 @@ impl Operations {
         let chosen = ExpectedDigests::from_headers(&request.headers).map_err(s3)?.kind();
         let kind = upload::part_checksum_kind(&view, chosen).map_err(s3)?;
         let customer = self.customer_key_for_read(&request)?;
-        let encrypting =
+        let encryption =
             WriteEncryption::for_part(&*self.backend, &access, &view.headers, customer).await.map_err(s3)?;
-        let to = Destination::Part { key, upload, number };
-        let (stored, mut headers) = self.store(&request, &access, (to, &encrypting), &[kind]).await?;
-        headers.extend(to_header_map(encrypting.response_headers()));
+        let destination = Destination::Part { key, upload, number };
+        let (stored, mut headers) =
+            self.store(&request, &access, (destination, &encryption), &[kind]).await?;
+        headers.extend(to_header_map(encryption.response_headers()));
         let sums = ChecksumFields::new(&stored.summary.checksums);
         let output = UploadPartOutput {
             e_tag: Some(etag(stored.summary.etag)),
@@ -131,7 +132,7 @@ impl Operations {
         let view = self.upload(&access, &key, upload).await?;
         let kind = upload::part_checksum_kind(&view, None).map_err(s3)?;
         let customer = self.customer_key_for_read(&request)?;
-        let encrypting =
+        let encryption =
             WriteEncryption::for_part(&*self.backend, &access, &view.headers, customer).await.map_err(s3)?;
         let target = |manifest: &Manifest, _: &Attributes| {
             if range.is_some_and(|(_, end)| end > manifest.size) {
@@ -144,7 +145,7 @@ impl Operations {
                 checksum_kinds: vec![kind],
             })
         };
-        let copied = self.copies.run(&*self.backend, &origin, &access, &encrypting, target).await;
+        let copied = self.copies.run(&*self.backend, &origin, &access, &encryption, target).await;
         let (stored, source) = copied.map_err(s3)?;
         let sums = ChecksumFields::new(&stored.summary.checksums);
         let result = CopyPartResult {
@@ -162,7 +163,7 @@ impl Operations {
             ..UploadPartCopyOutput::default()
         };
         let mut headers = headers::transport(stored.transports);
-        headers.extend(to_header_map(encrypting.response_headers()));
+        headers.extend(to_header_map(encryption.response_headers()));
         Ok(S3Response::with_headers(output, headers))
     }
 
@@ -178,19 +179,19 @@ impl Operations {
         let completion = completion(&input)?;
         let this = self.clone();
         let mut completing = Box::pin(async move {
-            let mut done =
+            let mut completed =
                 upload::wait_for_move(&*this.backend, &access, &key, id, &completion).await.map_err(s3)?;
-            if done.checksum.is_none() {
-                this.fill_from_object(&access, &key, &mut done).await;
+            if completed.checksum.is_none() {
+                this.fill_from_object(&access, &key, &mut completed).await;
             }
             let expiration = this.expiration_headers(&access, &key).await;
             let expiration =
                 expiration.values().next().and_then(|value| value.to_str().ok()).map(str::to_owned);
-            let output = answer(input.bucket, &input.key, &done);
+            let output = answer(input.bucket, &input.key, &completed);
             Ok(CompleteMultipartUploadOutput { location: Some(location), expiration, ..output })
         });
         match tokio::time::timeout(EARLY_RESPONSE_AFTER.scaled(), &mut completing).await {
-            Ok(done) => done.map(S3Response::new),
+            Ok(completed) => completed.map(S3Response::new),
             Err(_) => {
                 let output = CompleteMultipartUploadOutput { future: Some(completing), ..Default::default() };
                 let mut response = S3Response::new(output);
@@ -201,13 +202,13 @@ impl Operations {
     }
 
     /// Fills in the result of a repeated completion from the object, since the upload is gone.
-    async fn fill_from_object(&self, access: &AccessRequest, key: &ObjectKey, done: &mut Completed) {
-        let version = done.version_id.map(VersionRef::Id);
+    async fn fill_from_object(&self, access: &AccessRequest, key: &ObjectKey, completed: &mut Completed) {
+        let version = completed.version_id.map(VersionRef::Id);
         let found = self.backend.get(&LookupAccess(access), key, version, ReadRange::Head).await;
-        if let Some(found) = found.ok().filter(|found| found.manifest.etag == done.etag) {
-            done.encryption = found.attributes.encryption;
-            if may_reveal_checksums(&*self.backend, access, done.encryption.as_deref()) {
-                done.checksum = found.manifest.checksums.first().cloned();
+        if let Some(found) = found.ok().filter(|found| found.manifest.etag == completed.etag) {
+            completed.encryption = found.attributes.encryption;
+            if may_reveal_checksums(&*self.backend, access, completed.encryption.as_deref()) {
+                completed.checksum = found.manifest.checksums.first().cloned();
             }
         }
     }
@@ -274,23 +275,23 @@ fn parse_part(part: &CompletedPart) -> S3Result<ListedPart> {
     })
 }
 
-fn answer(bucket: String, key: &str, done: &Completed) -> CompleteMultipartUploadOutput {
-    let sums = ChecksumFields::new(done.checksum.as_slice());
-    let encryption_headers = response_headers::for_object(done.encryption.as_deref(), None);
+fn answer(bucket: String, key: &str, completed: &Completed) -> CompleteMultipartUploadOutput {
+    let sums = ChecksumFields::new(completed.checksum.as_slice());
+    let encryption_headers = response_headers::for_object(completed.encryption.as_deref(), None);
     let encryption_headers = |name: &str| {
         encryption_headers.iter().find(|(known, _)| *known == name).map(|(_, value)| value.clone())
     };
     CompleteMultipartUploadOutput {
         bucket: Some(bucket),
         key: echoable(key),
-        e_tag: Some(etag(done.etag)),
+        e_tag: Some(etag(completed.etag)),
         checksum_crc32: sums.crc32,
         checksum_crc32c: sums.crc32c,
         checksum_crc64nvme: sums.crc64nvme,
         checksum_sha1: sums.sha1,
         checksum_sha256: sums.sha256,
         checksum_type: sums.checksum_type,
-        version_id: done.version_id.map(|id| id.to_string()),
+        version_id: completed.version_id.map(|id| id.to_string()),
         server_side_encryption: encryption_headers(METHOD).map(ServerSideEncryption::from),
         ssekms_key_id: encryption_headers(KEY_ID),
         bucket_key_enabled: encryption_headers(BUCKET_KEY).map(|_| true),

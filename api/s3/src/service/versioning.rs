@@ -1,6 +1,6 @@
 //! Versions of objects: whether a bucket keeps them, and their listing.
 
-use super::listings::{KeyEncoding, delimiter, non_empty};
+use super::listings::{KeyEncoding, non_empty, non_empty_string};
 use super::operations::{Operations, access_request};
 use super::translate::{self, algorithm, etag, timestamp};
 use crate::errors::{self, s3};
@@ -77,16 +77,16 @@ impl Operations {
         }
         let key_encoding = KeyEncoding::new(input.encoding_type.as_ref())?;
         let limit = translate::list_limit(input.max_keys, "max-keys").map_err(s3)?;
-        let version = delimiter(input.version_id_marker.as_ref());
+        let version = non_empty_string(input.version_id_marker.as_ref());
         let version = translate::version(version.as_deref()).map_err(s3)?;
-        let key = delimiter(input.key_marker.as_ref());
+        let key = non_empty_string(input.key_marker.as_ref());
         if version.is_some() && key.is_none() {
             let text = "A version-id marker cannot be specified without a key marker.";
             return Err(s3(errors::rejection(S3ErrorCode::InvalidArgument, text)));
         }
         let page = PageRequest {
             prefix: input.prefix.clone().unwrap_or_default(),
-            delimiter: delimiter(input.delimiter.as_ref()),
+            delimiter: non_empty_string(input.delimiter.as_ref()),
             after: None,
             limit,
         };

@@ -27,9 +27,9 @@ unsafe extern "C" fn clock_gettime(which: libc::clockid_t, into: *mut libc::time
         world.threads.spin_detector().reset();
         world.now += READ_COST_NS;
         let clock = world.clock();
-        let steady = clock.reading_at(world.now);
+        let monotonic = clock.reading_at(world.now);
         let is_wall = matches!(which, libc::CLOCK_REALTIME | libc::CLOCK_REALTIME_COARSE);
-        if is_wall { steady + wall_offset(clock) } else { steady }
+        if is_wall { monotonic + wall_offset(clock) } else { monotonic }
     });
     let time = libc::timespec {
         tv_sec: (reading / 1_000_000_000) as i64,

@@ -175,7 +175,7 @@ mod tests {
 
     #[test]
     fn only_flushed_data_is_sure_to_survive_power_cut() {
-        let (mut lost, mut data) = (0, 0);
+        let (mut lost, mut kept) = (0, 0);
         for seed in 0..64 {
             let mut content = FileContent::default();
             content.write(0, b"flushed");
@@ -185,9 +185,9 @@ mod tests {
             content.power_cut(&mut Random::new(seed));
             assert!(text(&content).starts_with(b"flushed"));
             let survived = text(&content).ends_with(b"during the flush");
-            (lost, data) = (lost + usize::from(!survived), data + usize::from(survived));
+            (lost, kept) = (lost + usize::from(!survived), kept + usize::from(survived));
         }
-        assert!(lost > 8 && data > 8, "{lost} {data}");
+        assert!(lost > 8 && kept > 8, "{lost} {kept}");
     }
 
     #[test]

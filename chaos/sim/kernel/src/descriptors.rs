@@ -62,7 +62,7 @@ struct Interest {
 /// The table.
 #[derive(Default)]
 pub struct Descriptors {
-    numbers: Vec<Option<(usize, Machine)>>,
+    fds: Vec<Option<(usize, Machine)>>,
     open: BTreeMap<usize, OpenFile>,
     next: usize,
 }
@@ -82,23 +82,23 @@ impl Descriptors {
             held.ref_count += 1;
             held.is_blocking = is_blocking;
         }
-        let free = self.numbers.iter().position(Option::is_none).unwrap_or(self.numbers.len());
-        if free == self.numbers.len() {
-            self.numbers.push(None);
+        let free = self.fds.iter().position(Option::is_none).unwrap_or(self.fds.len());
+        if free == self.fds.len() {
+            self.fds.push(None);
         }
-        self.numbers[free] = Some((open, machine));
+        self.fds[free] = Some((open, machine));
         FIRST_FD + free as i32
     }
 
     /// Nobody gets this number again: what a killed machine left undone must not happen to another's file.
-    pub fn retire(&mut self, number: i32) {
-        self.numbers[(number - FIRST_FD) as usize] = Some((0, DEAD_MACHINE));
+    pub fn retire(&mut self, fd: i32) {
+        self.fds[(fd - FIRST_FD) as usize] = Some((0, DEAD_MACHINE));
     }
 
     /// What a number stands for.
-    pub fn find(&self, number: i32) -> Option<usize> {
-        let place = usize::try_from(number - FIRST_FD).ok()?;
-        let held = self.numbers.get(place).copied().flatten().filter(|(_, machine)| *machine != DEAD_MACHINE);
+    pub fn find(&self, fd: i32) -> Option<usize> {
+        let index = usize::try_from(fd - FIRST_FD).ok()?;
+        let held = self.fds.get(index).copied().flatten().filter(|(_, machine)| *machine != DEAD_MACHINE);
         held.map(|(open, _)| open)
     }
 
@@ -123,17 +123,16 @@ impl Descriptors {
 
     /// Numbers that a machine's processes hold.
     pub fn fds_of(&self, machine: Machine) -> Vec<i32> {
-        let held =
-            (FIRST_FD..).zip(&self.numbers).filter(|(_, slot)| slot.is_some_and(|slot| slot.1 == machine));
-        held.map(|(number, _)| number).collect()
+        let held = (FIRST_FD..).zip(&self.fds).filter(|(_, slot)| slot.is_some_and(|slot| slot.1 == machine));
+        held.map(|(fd, _)| fd).collect()
     }
 }
 
 impl World {
     /// `close`.
-    pub fn close(&mut self, number: i32) -> Option<()> {
-        let open = self.descriptors.find(number)?;
-        self.descriptors.numbers[(number - FIRST_FD) as usize] = None;
+    pub fn close(&mut self, fd: i32) -> Option<()> {
+        let open = self.descriptors.find(fd)?;
+        self.descriptors.fds[(fd - FIRST_FD) as usize] = None;
         self.release(open);
         Some(())
     }
@@ -146,9 +145,9 @@ impl World {
             return;
         }
         let Some(closed) = self.descriptors.open.remove(&open) else { return };
-        for (set, number) in closed.watchers {
+        for (set, fd) in closed.watchers {
             if let Some(set) = self.epoll_set(set) {
-                set.interests.remove(&number);
+                set.interests.remove(&fd);
             }
         }
         match closed.kind {
@@ -169,12 +168,12 @@ impl World {
     /// Something happened to it: whoever is interested is told.
     pub fn notify_watchers(&mut self, open: usize) {
         let Some(watched) = self.descriptors.open.get(&open) else { return };
-        for (set, number) in watched.watchers.clone() {
+        for (set, fd) in watched.watchers.clone() {
             let Some(set) = self.epoll_set(set) else { continue };
-            let Some(interest) = set.interests.get_mut(&number) else { continue };
+            let Some(interest) = set.interests.get_mut(&fd) else { continue };
             if !interest.is_queued {
                 interest.is_queued = true;
-                set.ready.push_back(number);
+                set.ready.push_back(fd);
             }
             for waiting in std::mem::take(&mut set.waiting) {
                 self.threads.wake(waiting);
@@ -183,34 +182,28 @@ impl World {
     }
 
     /// `epoll_ctl`; the answer is 0 or an error.
-    pub fn epoll_ctl(
-        &mut self,
-        set: usize,
-        action: i32,
-        number: i32,
-        event: Option<libc::epoll_event>,
-    ) -> i32 {
-        let Some(open) = self.descriptors.find(number) else { return -libc::EBADF };
+    pub fn epoll_ctl(&mut self, set: usize, action: i32, fd: i32, event: Option<libc::epoll_event>) -> i32 {
+        let Some(open) = self.descriptors.find(fd) else { return -libc::EBADF };
         let Some(found) = self.epoll_set(set) else { return -libc::EINVAL };
-        let is_known = found.interests.contains_key(&number);
+        let is_known = found.interests.contains_key(&fd);
         match (action, event) {
             (libc::EPOLL_CTL_ADD, _) if is_known => return -libc::EEXIST,
             (libc::EPOLL_CTL_MOD | libc::EPOLL_CTL_DEL, _) if !is_known => return -libc::ENOENT,
             (libc::EPOLL_CTL_DEL, _) => {
-                found.interests.remove(&number);
+                found.interests.remove(&fd);
                 if let Some(watched) = self.descriptors.open.get_mut(&open) {
-                    watched.watchers.retain(|watcher| *watcher != (set, number));
+                    watched.watchers.retain(|watcher| *watcher != (set, fd));
                 }
                 return 0;
             }
             (libc::EPOLL_CTL_ADD | libc::EPOLL_CTL_MOD, Some(event)) => {
                 let interest = Interest { open, events: event.events, data: event.u64, is_queued: false };
-                found.interests.insert(number, interest);
+                found.interests.insert(fd, interest);
             }
             _ => return -libc::EINVAL,
         }
         if let (libc::EPOLL_CTL_ADD, Some(watched)) = (action, self.descriptors.open.get_mut(&open)) {
-            watched.watchers.push((set, number));
+            watched.watchers.push((set, fd));
         }
         if self.readiness(open) != 0 {
             self.notify_watchers(open);
@@ -223,8 +216,8 @@ impl World {
         let (mut found, mut requeue) = (Vec::new(), Vec::new());
         while found.len() < max_events {
             let queue = self.epoll_set(set)?;
-            let Some(number) = queue.ready.pop_front() else { break };
-            let Some(interest) = queue.interests.get_mut(&number) else { continue };
+            let Some(fd) = queue.ready.pop_front() else { break };
+            let Some(interest) = queue.interests.get_mut(&fd) else { continue };
             interest.is_queued = false;
             let (open, events, data) = (interest.open, interest.events, interest.data);
             let requested = events | (libc::EPOLLERR | libc::EPOLLHUP) as u32;
@@ -232,15 +225,15 @@ impl World {
             if events_now != 0 {
                 found.push(libc::epoll_event { events: events_now, u64: data });
                 if events & libc::EPOLLET as u32 == 0 {
-                    requeue.push(number);
+                    requeue.push(fd);
                 }
             }
         }
         let queue = self.epoll_set(set)?;
-        for number in requeue {
-            if let Some(interest) = queue.interests.get_mut(&number) {
+        for fd in requeue {
+            if let Some(interest) = queue.interests.get_mut(&fd) {
                 interest.is_queued = true;
-                queue.ready.push_back(number);
+                queue.ready.push_back(fd);
             }
         }
         Some(found)
@@ -280,11 +273,11 @@ impl World {
             }
             FileKind::Stream(stream) => {
                 let peer = stream.peer.and_then(|peer| self.descriptors.open.get(&peer));
-                let held = match peer.map(|peer| &peer.kind) {
+                let peer_unread = match peer.map(|peer| &peer.kind) {
                     Some(FileKind::Stream(peer)) => peer.unread_bytes(),
                     _ => 0,
                 };
-                stream.readiness(held)
+                stream.readiness(peer_unread)
             }
         };
         ready as u32

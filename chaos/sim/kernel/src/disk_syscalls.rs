@@ -101,20 +101,20 @@ fn inject_fault(world: &mut World, is_growing: bool) -> Result<(), i32> {
 }
 
 /// The file or folder of a number.
-fn inode_of(world: &mut World, number: i32) -> Result<u64, i32> {
-    if number == libc::AT_FDCWD {
+fn inode_of(world: &mut World, fd: i32) -> Result<u64, i32> {
+    if fd == libc::AT_FDCWD {
         return Ok(ROOT);
     }
-    let open = world.descriptors.find(number).ok_or(libc::EBADF)?;
+    let open = world.descriptors.find(fd).ok_or(libc::EBADF)?;
     match world.descriptors.get(open).map(|open| &open.kind) {
         Some(FileKind::File { inode, .. }) => Ok(*inode),
         _ => Err(libc::EINVAL),
     }
 }
 
-fn with_inode(number: i32, work: impl FnOnce(&mut World, u64) -> Result<usize, i32>) -> SyscallResult {
+fn with_inode(fd: i32, work: impl FnOnce(&mut World, u64) -> Result<usize, i32>) -> SyscallResult {
     to_syscall_result(with(|world| {
-        let inode = inode_of(world, number)?;
+        let inode = inode_of(world, fd)?;
         work(world, inode)
     }))
 }
@@ -131,9 +131,9 @@ fn with_path(
     }))
 }
 
-fn at_position(number: i32, work: impl FnOnce(&mut World, u64, u64) -> Result<usize, i32>) -> SyscallResult {
+fn at_position(fd: i32, work: impl FnOnce(&mut World, u64, u64) -> Result<usize, i32>) -> SyscallResult {
     to_syscall_result(with(|world| {
-        let open = world.descriptors.find(number).ok_or(libc::EBADF)?;
+        let open = world.descriptors.find(fd).ok_or(libc::EBADF)?;
         let (inode, at) = match world.descriptors.get(open).map(|open| &open.kind) {
             Some(FileKind::File { inode, is_appending: true, .. }) => {
                 (*inode, world.disks.content(*inode)?.bytes)
@@ -215,11 +215,11 @@ fn write(world: &mut World, inode: u64, at: u64, parts: &[(usize, usize)]) -> Re
     Ok(done)
 }
 
-fn seek(number: i32, by: i64, whence: i32) -> SyscallResult {
+fn seek(fd: i32, by: i64, whence: i32) -> SyscallResult {
     to_syscall_result(with(|world| {
-        let inode = inode_of(world, number)?;
+        let inode = inode_of(world, fd)?;
         let end = world.disks.content(inode).map_or(0, |content| content.bytes);
-        let open = world.descriptors.find(number).ok_or(libc::EBADF)?;
+        let open = world.descriptors.find(fd).ok_or(libc::EBADF)?;
         match world.descriptors.get(open).map(|open| &mut open.kind) {
             Some(FileKind::File { position, .. }) => {
                 let from = match whence {
@@ -256,8 +256,8 @@ fn flush(number: i32) -> SyscallResult {
     0
 }
 
-fn lock(number: i32, action: i32) -> SyscallResult {
-    with(|world| match (inode_of(world, number), world.descriptors.find(number)) {
+fn lock(fd: i32, action: i32) -> SyscallResult {
+    with(|world| match (inode_of(world, fd), world.descriptors.find(fd)) {
         (Ok(inode), Some(open)) => {
             world.disks.lock(inode, open, action & libc::LOCK_UN == 0) as SyscallResult
         }
@@ -276,43 +276,43 @@ fn attributes(world: &mut World, inode: u64) -> Result<(u32, u64, u64, u64), i32
 
 fn stat(world: &mut World, inode: u64, into: usize) -> Result<usize, i32> {
     let (mode, bytes, links, changed) = attributes(world, inode)?;
-    let mut handle: libc::stat = user::zeroed();
-    (handle.st_dev, handle.st_ino, handle.st_mode, handle.st_nlink) = (1, inode, mode, links);
-    (handle.st_size, handle.st_blksize, handle.st_blocks) = (bytes as i64, 4096, bytes.div_ceil(512) as i64);
-    handle.st_mtime = (changed / 1_000_000_000) as i64;
-    user::put(into, handle);
+    let mut buf: libc::stat = user::zeroed();
+    (buf.st_dev, buf.st_ino, buf.st_mode, buf.st_nlink) = (1, inode, mode, links);
+    (buf.st_size, buf.st_blksize, buf.st_blocks) = (bytes as i64, 4096, bytes.div_ceil(512) as i64);
+    buf.st_mtime = (changed / 1_000_000_000) as i64;
+    user::put(into, buf);
     Ok(0)
 }
 
 fn statx(world: &mut World, inode: u64, into: usize) -> Result<usize, i32> {
     let (mode, bytes, links, changed) = attributes(world, inode)?;
-    let mut handle: libc::statx = user::zeroed();
-    (handle.stx_mask, handle.stx_dev_minor, handle.stx_ino) = (libc::STATX_BASIC_STATS, 1, inode);
-    (handle.stx_mode, handle.stx_nlink, handle.stx_size) = (mode as u16, links as u32, bytes);
-    (handle.stx_blksize, handle.stx_blocks) = (4096, bytes.div_ceil(512));
-    handle.stx_mtime.tv_sec = (changed / 1_000_000_000) as i64;
-    user::put(into, handle);
+    let mut buf: libc::statx = user::zeroed();
+    (buf.stx_mask, buf.stx_dev_minor, buf.stx_ino) = (libc::STATX_BASIC_STATS, 1, inode);
+    (buf.stx_mode, buf.stx_nlink, buf.stx_size) = (mode as u16, links as u32, bytes);
+    (buf.stx_blksize, buf.stx_blocks) = (4096, bytes.div_ceil(512));
+    buf.stx_mtime.tv_sec = (changed / 1_000_000_000) as i64;
+    user::put(into, buf);
     Ok(0)
 }
 
 fn statfs(world: &mut World, _: u64, into: usize) -> Result<usize, i32> {
-    let mut handle: libc::statfs = user::zeroed();
-    (handle.f_bsize, handle.f_frsize, handle.f_namelen) = (4096, 4096, NAME_BYTES_MAX as i64);
+    let mut buf: libc::statfs = user::zeroed();
+    (buf.f_bsize, buf.f_frsize, buf.f_namelen) = (4096, 4096, NAME_BYTES_MAX as i64);
     let is_full = world.disks.faults.get(&world.machine()) == Some(&disk::DiskFault::Full);
     let (blocks, free) = (CAPACITY_BYTES / 4096, if is_full { 0 } else { CAPACITY_BYTES / 4096 });
-    (handle.f_blocks, handle.f_bfree, handle.f_bavail) = (blocks, free, free);
-    user::put(into, handle);
+    (buf.f_blocks, buf.f_bfree, buf.f_bavail) = (blocks, free, free);
+    user::put(into, buf);
     Ok(0)
 }
 
 /// `getdents64`: as many names as fit.
-fn getdents(number: i32, into: usize, capacity: usize) -> SyscallResult {
+fn getdents(fd: i32, into: usize, capacity: usize) -> SyscallResult {
     const HEADER_BYTES: usize = 19;
     to_syscall_result(with(|world| {
-        let inode = inode_of(world, number)?;
+        let inode = inode_of(world, fd)?;
         let names: Vec<(String, u64)> =
             world.disks.dir(inode)?.names.iter().map(|(name, inode)| (name.clone(), *inode)).collect();
-        let open = world.descriptors.find(number).ok_or(libc::EBADF)?;
+        let open = world.descriptors.find(fd).ok_or(libc::EBADF)?;
         let Some(FileKind::File { position, .. }) = world.descriptors.get(open).map(|open| &mut open.kind)
         else {
             return Err(libc::ENOTDIR);

@@ -90,9 +90,9 @@ pub fn install(signal: i32, handler: Handler) -> bool {
 
 /// Puts the calling thread under the gate.
 pub fn register_thread() -> bool {
-    let enable = tenfour_sim_gate_begin as *const () as usize;
-    let length = tenfour_sim_gate_end as *const () as usize - enable;
-    let arguments = [SET_DISPATCH as usize, DISPATCH_ON, enable, length, CLOSED.as_ptr().addr(), 0];
+    let start = tenfour_sim_gate_begin as *const () as usize;
+    let length = tenfour_sim_gate_end as *const () as usize - start;
+    let arguments = [SET_DISPATCH as usize, DISPATCH_ON, start, length, CLOSED.as_ptr().addr(), 0];
     real_syscall(libc::SYS_prctl, arguments) == 0
 }
 
@@ -113,19 +113,19 @@ pub fn is_closed() -> bool {
 
 /// As libc's functions make a system call.
 fn libc_syscall(number: libc::c_long, arguments: [usize; 6]) -> isize {
-    let response = if is_closed() {
+    let result = if is_closed() {
         open();
-        let response = super::syscalls::handle(number as usize, arguments);
+        let result = super::syscalls::handle(number as usize, arguments);
         close();
-        response
+        result
     } else {
         real_syscall(number, arguments)
     };
-    if response >= 0 {
-        return response;
+    if result >= 0 {
+        return result;
     }
     // SAFETY: every thread has its own.
-    unsafe { *libc::__errno_location() = -response as i32 };
+    unsafe { *libc::__errno_location() = -result as i32 };
     -1
 }
 
@@ -145,8 +145,8 @@ extern "C" fn syscall(
 
 /// In place of glibc's.
 #[unsafe(no_mangle)]
-extern "C" fn epoll_wait(set: i32, into: usize, most: i32, milliseconds: i32) -> i32 {
-    libc_syscall(libc::SYS_epoll_wait, [set as usize, into, most as usize, milliseconds as usize, 0, 0])
+extern "C" fn epoll_wait(set: i32, into: usize, max_events: i32, milliseconds: i32) -> i32 {
+    libc_syscall(libc::SYS_epoll_wait, [set as usize, into, max_events as usize, milliseconds as usize, 0, 0])
         as i32
 }
 
@@ -181,7 +181,7 @@ extern "C" fn on_sigsys(_signal: i32, _info: *mut libc::siginfo_t, context: *mut
         at(libc::REG_R8),
         at(libc::REG_R9),
     ];
-    let response = super::syscalls::handle(at(libc::REG_RAX), arguments);
-    registers[libc::REG_RAX as usize] = response as i64;
+    let result = super::syscalls::handle(at(libc::REG_RAX), arguments);
+    registers[libc::REG_RAX as usize] = result as i64;
     close();
 }

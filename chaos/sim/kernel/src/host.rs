@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-const FIXED_ADDRESSES: libc::c_ulong = 0x0004_0000;
+const ADDR_NO_RANDOMIZE: libc::c_ulong = 0x0004_0000;
 
 /// Processes that are started from now on have their memory at the same addresses each time; false when the system refuses.
 pub fn disable_aslr() -> bool {
     // SAFETY: a plain system call that changes a flag of this process.
     unsafe {
         let before = libc::personality(0xffff_ffff);
-        before >= 0 && libc::personality(before as libc::c_ulong | FIXED_ADDRESSES) >= 0
+        before >= 0 && libc::personality(before as libc::c_ulong | ADDR_NO_RANDOMIZE) >= 0
     }
 }
 

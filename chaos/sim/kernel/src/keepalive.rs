@@ -50,9 +50,9 @@ impl World {
             let Some(peer) = found.peer.filter(|_| ends == (from, to) || ends == (to, from)) else {
                 continue;
             };
-            let asks = found.keeps_alive
+            let should_probe = found.keeps_alive
                 || self.descriptors.stream(peer).is_some_and(|peer| peer.in_flight_bytes > 0);
-            if asks {
+            if should_probe {
                 self.start_probing(stream);
             }
         }

@@ -67,9 +67,9 @@ pub fn init(seed: u64) -> Result<(), &'static str> {
 /// Looks at the world from a simulated thread.
 fn with_world<T>(work: impl FnOnce(&mut World) -> T) -> T {
     gate::open();
-    let response = with(work);
+    let result = with(work);
     gate::close();
-    response
+    result
 }
 
 /// Starts a process on a machine.

@@ -20,11 +20,11 @@ pub fn handle(number: libc::c_long, arguments: [usize; 6]) -> Option<SyscallResu
         }
         libc::SYS_socketpair => {
             let is_blocking = b as i32 & libc::SOCK_NONBLOCK == 0;
-            let numbers = with(|world| {
+            let fds = with(|world| {
                 let (machine, (one, other)) = (world.machine(), world.socket_pair());
                 [one, other].map(|open| world.descriptors.assign_fd(open, machine, is_blocking))
             });
-            user::put(d, numbers);
+            user::put(d, fds);
             0
         }
         libc::SYS_bind => with_stream(descriptor, |stream| stream.local = address(b)),
@@ -64,23 +64,23 @@ pub fn handle(number: libc::c_long, arguments: [usize; 6]) -> Option<SyscallResu
     })
 }
 
-fn is_file(number: i32) -> bool {
+fn is_file(fd: i32) -> bool {
     with(|world| {
-        let open = world.descriptors.find(number);
+        let open = world.descriptors.find(fd);
         let kind = open.and_then(|open| world.descriptors.get(open)).map(|open| &open.kind);
         matches!(kind, Some(FileKind::File { .. }))
     })
 }
 
-fn with_open_file(number: i32, work: impl FnOnce(&mut World, usize) -> SyscallResult) -> SyscallResult {
-    with(|world| match world.descriptors.find(number) {
+fn with_open_file(fd: i32, work: impl FnOnce(&mut World, usize) -> SyscallResult) -> SyscallResult {
+    with(|world| match world.descriptors.find(fd) {
         Some(open) => work(world, open),
         None => error(libc::EBADF),
     })
 }
 
-fn with_stream(number: i32, work: impl FnOnce(&mut Stream)) -> SyscallResult {
-    with_open_file(number, |world, open| match world.descriptors.stream(open) {
+fn with_stream(fd: i32, work: impl FnOnce(&mut Stream)) -> SyscallResult {
+    with_open_file(fd, |world, open| match world.descriptors.stream(open) {
         Some(stream) => {
             work(stream);
             0
@@ -89,16 +89,16 @@ fn with_stream(number: i32, work: impl FnOnce(&mut Stream)) -> SyscallResult {
     })
 }
 
-fn receive(number: i32, parts: &[(usize, usize)], flags: i32) -> SyscallResult {
-    if number == 0 {
+fn receive(fd: i32, parts: &[(usize, usize)], flags: i32) -> SyscallResult {
+    if fd == 0 {
         return 0;
     }
     let is_peek = flags & libc::MSG_PEEK != 0;
     if is_peek && parts.len() > 1 {
         super::abort("MSG_PEEK into several buffers is not simulated");
     }
-    retry_blocking(number, || {
-        with_open_file(number, |world, open| {
+    retry_blocking(fd, || {
+        with_open_file(fd, |world, open| {
             if let Some(FileKind::Event(count)) = world.descriptors.get(open).map(|open| &mut open.kind) {
                 let Some((address, _)) = parts.first() else { return error(libc::EINVAL) };
                 return match std::mem::take(count) {
@@ -125,12 +125,12 @@ fn receive(number: i32, parts: &[(usize, usize)], flags: i32) -> SyscallResult {
     })
 }
 
-fn send(number: i32, parts: &[(usize, usize)]) -> SyscallResult {
-    if (1..=2).contains(&number) {
+fn send(fd: i32, parts: &[(usize, usize)]) -> SyscallResult {
+    if (1..=2).contains(&fd) {
         return print(parts);
     }
-    retry_blocking(number, || {
-        with_open_file(number, |world, open| {
+    retry_blocking(fd, || {
+        with_open_file(fd, |world, open| {
             if let Some(FileKind::Event(count)) = world.descriptors.get(open).map(|open| &mut open.kind) {
                 *count += parts.first().and_then(|part| user::get::<u64>(part.0)).unwrap_or(0);
                 world.notify_watchers(open);
@@ -191,11 +191,11 @@ fn name(world: &mut World, open: usize, is_peer: bool, into: usize, length: usiz
         }
         _ => return error(libc::ENOTSOCK),
     };
-    let mut handle: libc::sockaddr_in = user::zeroed();
-    handle.sin_family = libc::AF_INET as u16;
-    handle.sin_port = port.to_be();
-    handle.sin_addr.s_addr = ip.to_be();
-    user::put(into, handle);
+    let mut sockaddr: libc::sockaddr_in = user::zeroed();
+    sockaddr.sin_family = libc::AF_INET as u16;
+    sockaddr.sin_port = port.to_be();
+    sockaddr.sin_addr.s_addr = ip.to_be();
+    user::put(into, sockaddr);
     user::put(length, size_of::<libc::sockaddr_in>() as u32);
     0
 }

@@ -163,7 +163,7 @@ impl World {
 
     /// Sends as much as there is room for; an error is negative.
     pub fn send(&mut self, stream: usize, bytes: &mut dyn Iterator<Item = &[u8]>) -> isize {
-        let held = self.unread_by_peer(stream);
+        let unread = self.unread_by_peer(stream);
         let Some(sender) = self.descriptors.stream(stream) else { return -libc::ENOTSOCK as isize };
         if let Some(error) = sender.error.take() {
             return -error as isize;
@@ -175,7 +175,7 @@ impl World {
             return -libc::EAGAIN as isize;
         }
         let Some(peer) = sender.peer else { return -libc::ENOTCONN as isize };
-        let space = WINDOW_BYTES.saturating_sub(held);
+        let space = WINDOW_BYTES.saturating_sub(unread);
         if space == 0 {
             sender.wants_space = true;
             return -libc::EAGAIN as isize;
@@ -211,8 +211,8 @@ impl World {
             let is_idle = receiver.peer.is_none() && !receiver.is_connecting;
             return if is_closed { 0 } else { -if is_idle { libc::ENOTCONN } else { libc::EAGAIN } as isize };
         }
-        let (held, peer) = (receiver.unread_bytes(), receiver.peer);
-        if held < WINDOW_BYTES / 3 * 2
+        let (unread, peer) = (receiver.unread_bytes(), receiver.peer);
+        if unread < WINDOW_BYTES / 3 * 2
             && let Some(peer) = peer
             && let Some(sender) = self.descriptors.stream(peer)
             && std::mem::take(&mut sender.wants_space)
@@ -375,20 +375,20 @@ impl World {
             self.enqueue(open, Segment::Reset, delay);
             return;
         };
-        let mut answering = Stream::new(to);
-        (answering.local, answering.remote) = (remote, local);
-        (answering.peer, answering.peer_machine) = (Some(open), from);
-        let answering = self.descriptors.create(FileKind::Stream(answering));
-        if let Some(held) = self.descriptors.get(answering) {
+        let mut accepted = Stream::new(to);
+        (accepted.local, accepted.remote) = (remote, local);
+        (accepted.peer, accepted.peer_machine) = (Some(open), from);
+        let accepted = self.descriptors.create(FileKind::Stream(accepted));
+        if let Some(held) = self.descriptors.get(accepted) {
             held.ref_count = 1;
         }
         if let Some(FileKind::Listener(listener)) = self.descriptors.get(listener).map(|open| &mut open.kind)
         {
-            listener.backlog.push_back(answering);
+            listener.backlog.push_back(accepted);
         }
         self.notify_watchers(listener);
         if let Some(caller) = self.descriptors.stream(open) {
-            caller.peer = Some(answering);
+            caller.peer = Some(accepted);
         }
         self.enqueue(open, Segment::Connected, delay);
     }

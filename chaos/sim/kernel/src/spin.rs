@@ -92,9 +92,9 @@ extern "C" fn on_sample(signal: i32, _info: *mut libc::siginfo_t, context: *mut 
     });
     // The interrupted thread may be inside the allocator: nothing is allocated before it is known to wait.
     let waiting = try_with(|world| world.threads.spin_detector().observe(registers));
-    if let Some(suspensions) = waiting.flatten() {
+    if let Some(suspend_ns) = waiting.flatten() {
         gate::open();
-        threads::pause(suspensions);
+        threads::pause(suspend_ns);
         gate::close();
     }
 }

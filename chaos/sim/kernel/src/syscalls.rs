@@ -45,27 +45,27 @@ pub fn handle(number: usize, arguments: [usize; 6]) -> SyscallResult {
     }
     threads::tick();
     killed::exit_if_safe(number, arguments);
-    let response = dispatch(number, arguments);
+    let result = dispatch(number, arguments);
     // It may have waited, and its machine may be gone since.
     killed::exit_if_safe(number, arguments);
     with(|world| {
         let (thread, now) = (world.threads.current() as u64, world.now);
-        world.trace.step([now, thread, number as u64, response as u64]);
+        world.trace.step([now, thread, number as u64, result as u64]);
         if world.trace.is_enabled() {
             let machine = world.machine();
             world.trace.line(
                 now,
                 "",
-                format_args!("machine {machine} thread {thread} call {number} -> {response}"),
+                format_args!("machine {machine} thread {thread} call {number} -> {result}"),
             );
         }
     });
-    response
+    result
 }
 
 /// As the kernel says that something went wrong.
-pub fn error(number: i32) -> SyscallResult {
-    -(number as SyscallResult)
+pub fn error(errno: i32) -> SyscallResult {
+    -(errno as SyscallResult)
 }
 
 /// A result as the kernel says it.
@@ -174,10 +174,10 @@ pub fn install_descriptor(kind: FileKind, is_blocking: bool) -> SyscallResult {
     })
 }
 
-fn futex([word, action, value, limit, ..]: [usize; 6]) -> SyscallResult {
-    let action = action as i32;
-    let is_the_kernels = action & libc::FUTEX_PRIVATE_FLAG == 0;
-    match action & !(libc::FUTEX_PRIVATE_FLAG | libc::FUTEX_CLOCK_REALTIME) {
+fn futex([word, op, value, timeout, ..]: [usize; 6]) -> SyscallResult {
+    let op = op as i32;
+    let is_shared = op & libc::FUTEX_PRIVATE_FLAG == 0;
+    match op & !(libc::FUTEX_PRIVATE_FLAG | libc::FUTEX_CLOCK_REALTIME) {
         libc::FUTEX_WAKE | libc::FUTEX_WAKE_BITSET => {
             with(|world| world.threads.wake_sleepers(word, value) as SyscallResult)
         }
@@ -185,26 +185,26 @@ fn futex([word, action, value, limit, ..]: [usize; 6]) -> SyscallResult {
             if user::get::<u32>(word) != Some(value as u32) {
                 return error(libc::EAGAIN);
             }
-            let until = user::nanoseconds(limit).map(|limit| {
+            let until = user::nanoseconds(timeout).map(|timeout| {
                 with(|world| {
                     let clock = world.clock();
                     match plain {
-                        libc::FUTEX_WAIT => clock.world_time_at(clock.reading_at(world.now) + limit),
-                        _ if action & libc::FUTEX_CLOCK_REALTIME != 0 => {
-                            clock.world_time_at(limit.saturating_sub(super::clock::wall_offset(clock)))
+                        libc::FUTEX_WAIT => clock.world_time_at(clock.reading_at(world.now) + timeout),
+                        _ if op & libc::FUTEX_CLOCK_REALTIME != 0 => {
+                            clock.world_time_at(timeout.saturating_sub(super::clock::wall_offset(clock)))
                         }
-                        _ => clock.world_time_at(limit),
+                        _ => clock.world_time_at(timeout),
                     }
                 })
             });
-            with(|world| world.threads.sleep_on(word, is_the_kernels));
+            with(|world| world.threads.sleep_on(word, is_shared));
             if wait(until) {
                 return 0;
             }
             with(|world| world.threads.stop_sleeping_on(word));
             error(libc::ETIMEDOUT)
         }
-        _ => abort(&format!("futex action {action} is not simulated")),
+        _ => abort(&format!("futex action {op} is not simulated")),
     }
 }
 
@@ -218,8 +218,8 @@ fn sleep(time: Option<u64>, is_absolute: bool) -> SyscallResult {
     0
 }
 
-fn epoll_wait(number: i32, into: usize, max_events: usize, milliseconds: i32) -> SyscallResult {
-    let Some(set) = with(|world| world.descriptors.find(number)) else { return error(libc::EBADF) };
+fn epoll_wait(fd: i32, into: usize, max_events: usize, milliseconds: i32) -> SyscallResult {
+    let Some(set) = with(|world| world.descriptors.find(fd)) else { return error(libc::EBADF) };
     let until = (milliseconds >= 0).then(|| {
         with(|world| {
             let clock = world.clock();
@@ -231,8 +231,8 @@ fn epoll_wait(number: i32, into: usize, max_events: usize, milliseconds: i32) ->
             return error(libc::EINVAL);
         };
         if !found.is_empty() || milliseconds == 0 {
-            for (place, event) in found.iter().enumerate() {
-                user::put(into + place * size_of::<libc::epoll_event>(), *event);
+            for (index, event) in found.iter().enumerate() {
+                user::put(into + index * size_of::<libc::epoll_event>(), *event);
             }
             return found.len() as SyscallResult;
         }
@@ -272,17 +272,17 @@ fn fcntl([number, action, value, ..]: [usize; 6]) -> SyscallResult {
 }
 
 /// Does something until it would not have to wait, when calls wait.
-pub fn retry_blocking(number: i32, mut work: impl FnMut() -> SyscallResult) -> SyscallResult {
+pub fn retry_blocking(fd: i32, mut work: impl FnMut() -> SyscallResult) -> SyscallResult {
     /// How often a call that waits looks again, nanoseconds.
     const POLL_NS: u64 = 100_000;
     let is_blocking = with(|world| {
-        let open = world.descriptors.find(number);
+        let open = world.descriptors.find(fd);
         open.and_then(|open| world.descriptors.get(open)).is_some_and(|open| open.is_blocking)
     });
     loop {
-        let handle = work();
-        if handle != error(libc::EAGAIN) || !is_blocking {
-            return handle;
+        let result = work();
+        if result != error(libc::EAGAIN) || !is_blocking {
+            return result;
         }
         pause(POLL_NS);
     }

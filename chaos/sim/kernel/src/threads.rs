@@ -16,7 +16,7 @@ const CALL_NS: u64 = 200;
 /// What giving way costs, nanoseconds: whoever spins has the time pass.
 const YIELD_NS: u64 = 1_000;
 /// A thread is interrupted at one in so many system calls.
-const INTERRUPTED_ONCE_IN: u64 = 24;
+const PREEMPT_ONCE_IN: u64 = 24;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum State {
@@ -287,12 +287,12 @@ pub fn pause(nanoseconds: u64) {
 
 /// A system call takes its time, and another thread may be next.
 pub fn tick() {
-    let is_interrupted = with(|world| {
+    let is_preempted = with(|world| {
         world.threads.spin_detector().reset();
         world.now += CALL_NS;
-        world.random.once_in(INTERRUPTED_ONCE_IN)
+        world.random.once_in(PREEMPT_ONCE_IN)
     });
-    if is_interrupted {
+    if is_preempted {
         reschedule();
     }
 }

@@ -100,9 +100,9 @@ pub fn with<T>(work: impl FnOnce(&mut World) -> T) -> T {
     assert!(!BORROWED.swap(true, Ordering::Relaxed), "the world is already borrowed");
     // SAFETY: see `WorldCell`; `BORROWED` says that no other borrow of this thread lives.
     let world = unsafe { &mut *WORLD.0.get() };
-    let response = work(world.as_mut().expect("begun"));
+    let result = work(world.as_mut().expect("begun"));
     BORROWED.store(false, Ordering::Relaxed);
-    response
+    result
 }
 
 /// As [`with`], for who may have interrupted that: `None` then.

@@ -20,12 +20,13 @@ pub enum CollectCommand {
 pub async fn run(command: CollectCommand) -> Result<()> {
     let CollectCommand::Resume { which: cluster } = command;
     let metadata = connect(&cluster.section()?).await?;
-    let ClusterResponse::StateMark(known) = metadata.cluster_query(ClusterQuery::StateMark).await? else {
+    let ClusterResponse::StateMark(previous) = metadata.cluster_query(ClusterQuery::StateMark).await? else {
         bail!("unexpected response type from the metadata service");
     };
     let state_mark = StateMark { mark: rand::random(), adopts_all: true };
-    let found = ClusterCommand::SetStateMark { replaces: known.map(|known| known.mark), state_mark };
-    match metadata.cluster(found).await? {
+    let set_mark =
+        ClusterCommand::SetStateMark { replaces: previous.map(|previous| previous.mark), state_mark };
+    match metadata.cluster(set_mark).await? {
         Ok(ClusterDone::StateMark(now)) if now == state_mark => {
             println!(
                 "the nodes now accept the current metadata as authoritative, and resume garbage collection"

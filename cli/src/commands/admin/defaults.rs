@@ -44,13 +44,13 @@ pub(super) async fn run(arguments: DefaultsArguments) -> Result<()> {
     let metadata = connect(&arguments.which.section()?).await?;
     for _ in 0..ATTEMPTS_MAX {
         let config = metadata.refresh_config().await?;
-        let known = BucketDefaults::from_document(config.identities.documents.get(DOCUMENT_NAME));
+        let current = BucketDefaults::from_document(config.identities.documents.get(DOCUMENT_NAME));
         let block = arguments.public_access_block.map(|switch| switch == Switch::On);
         let requested = BucketDefaults {
-            object_ownership: arguments.object_ownership.unwrap_or(known.object_ownership),
-            public_access_block: block.unwrap_or(known.public_access_block),
+            object_ownership: arguments.object_ownership.unwrap_or(current.object_ownership),
+            public_access_block: block.unwrap_or(current.public_access_block),
         };
-        if requested != known {
+        if requested != current {
             let documents = vec![(DOCUMENT_NAME.to_owned(), Some(requested.to_text()))];
             let revision = config.identities.revision;
             let change = IdentityChange { revision, documents, ..IdentityChange::default() };

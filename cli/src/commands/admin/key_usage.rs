@@ -126,7 +126,7 @@ fn add(usage_by_key: &mut UsageByKey, bucket: &BucketName, entry: &VersionEntry)
     usage.bytes += entry.size;
 }
 
-fn print(found: &[Usage], id: Option<&str>) {
+fn print(usages: &[Usage], id: Option<&str>) {
     let row = |usage: &Usage| {
         vec![
             usage.bucket.clone(),
@@ -138,11 +138,11 @@ fn print(found: &[Usage], id: Option<&str>) {
         ]
     };
     match id {
-        Some(id) if found.is_empty() => println!("no object is encrypted with the key {id}"),
-        None if found.is_empty() => println!("there are no objects"),
+        Some(id) if usages.is_empty() => println!("no object is encrypted with the key {id}"),
+        None if usages.is_empty() => println!("there are no objects"),
         _ => {
             let header = ["bucket", "encryption", "key", "objects", "noncurrent versions", "size"];
-            table::print(&header, &found.iter().map(row).collect::<Vec<_>>());
+            table::print(&header, &usages.iter().map(row).collect::<Vec<_>>());
         }
     }
 }

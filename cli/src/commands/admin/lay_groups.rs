@@ -24,7 +24,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Lays so many, or as many as suit the number of targets. Where there are some already, a file for all hosts is content with them.
 pub async fn run(cluster: &ClusterArguments, count: Option<u32>) -> Result<()> {
     let expected = cluster.config.as_deref().map(expected).transpose()?.unwrap_or_default();
-    let (section, end) = (cluster.section()?, Instant::now() + REGISTRATION_TIMEOUT.scaled());
+    let (section, deadline) = (cluster.section()?, Instant::now() + REGISTRATION_TIMEOUT.scaled());
     let metadata = match expected.is_empty() {
         true => connect(&section).await?,
         false => connect_within(&section, REGISTRATION_TIMEOUT.scaled()).await?,
@@ -36,7 +36,7 @@ pub async fn run(cluster: &ClusterArguments, count: Option<u32>) -> Result<()> {
         if !map.groups.is_empty() || missing.is_empty() {
             break;
         }
-        if Instant::now() > end {
+        if Instant::now() > deadline {
             bail!(
                 "these nodes have not registered: {}; start them or remove them from the configuration file, and run this again",
                 missing.join(", ")

@@ -66,18 +66,18 @@ fn check(status: &MetadataStatus, group: MetaGroupId, from: u64, to: u64) -> Res
     if group.0 == 0 {
         bail!("group 0 runs on every replica and cannot be moved");
     }
-    let known = status.group(group).filter(|view| !view.voters.is_empty());
-    let known = known.with_context(|| {
+    let group_status = status.group(group).filter(|view| !view.voters.is_empty());
+    let group_status = group_status.with_context(|| {
         format!("there is no metadata group {}; `tenfour admin move-group` lists the groups", group.0)
     })?;
-    if !known.voters.contains(&from) {
+    if !group_status.voters.contains(&from) {
         bail!(
             "replica {from} does not host metadata group {}; its replicas are {}",
             group.0,
-            numbers(&known.voters)
+            numbers(&group_status.voters)
         );
     }
-    if known.voters.contains(&to) {
+    if group_status.voters.contains(&to) {
         bail!("replica {to} already hosts metadata group {}", group.0);
     }
     let group_zero =
@@ -151,10 +151,10 @@ pub(super) async fn evacuate(metadata: &Metadata, replica: u64) -> Result<()> {
 /// The next group that a replica can give to another, and to which.
 fn next_move(status: &MetadataStatus, replica: u64) -> Option<(MetaGroupId, u64)> {
     let groups: Vec<_> = status.groups().filter(|view| view.group.0 > 0).collect();
-    let has = |host: u64| groups.iter().filter(|view| view.voters.contains(&host)).count();
+    let hosted_count = |host: u64| groups.iter().filter(|view| view.voters.contains(&host)).count();
     let mut others: Vec<u64> = status.replicas.iter().map(|(_, info)| info.replica).collect();
     others.retain(|other| *other != replica);
-    others.sort_by_key(|other| (has(*other), *other));
+    others.sort_by_key(|other| (hosted_count(*other), *other));
     groups
         .iter()
         .filter(|view| view.voters.contains(&replica))

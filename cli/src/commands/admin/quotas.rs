@@ -106,10 +106,10 @@ pub(super) async fn run(command: QuotaCommand) -> Result<()> {
                 "specify a limit: --bytes, --objects, or --buckets for a user"
             );
             let metadata = connect(&cluster.section()?).await?;
-            let change = |known: Quota| Quota {
-                bytes: bytes.map_or(known.bytes, |limit| limit.0.map(|size| size.0)),
-                objects: objects.map_or(known.objects, |limit| limit.0),
-                buckets: buckets.map_or(known.buckets, |limit| limit.0),
+            let change = |current: Quota| Quota {
+                bytes: bytes.map_or(current.bytes, |limit| limit.0.map(|size| size.0)),
+                objects: objects.map_or(current.objects, |limit| limit.0),
+                buckets: buckets.map_or(current.buckets, |limit| limit.0),
             };
             change_quota(&metadata, &subject, change).await?;
             show(&metadata, Some(&subject)).await
@@ -165,12 +165,13 @@ async fn change_user_quota(
     for _ in 0..ATTEMPTS_MAX {
         let config = metadata.refresh_config().await?;
         let name = Quota::user_document(&owner_id(&config, access_key)?);
-        let known = config.identities.documents.get(&name).map(|text| Quota::parse(text)).unwrap_or_default();
-        let quota = change(known);
+        let current =
+            config.identities.documents.get(&name).map(|text| Quota::parse(text)).unwrap_or_default();
+        let quota = change(current);
         if quota.bytes.is_some() || quota.objects.is_some() {
             fetch_usage(metadata, &config, None).await?;
         }
-        if quota == known {
+        if quota == current {
             return Ok(());
         }
         let documents = vec![(name, (!quota.is_unlimited()).then(|| quota.to_string()))];
@@ -208,8 +209,8 @@ async fn fetch_usage(
 ) -> Result<Vec<BucketUsageReport>> {
     let end = Instant::now() + USAGE_COUNT_TIMEOUT.scaled();
     loop {
-        if let Some(held) = usage::fetch(metadata, config, only).await? {
-            return Ok(held);
+        if let Some(report) = usage::fetch(metadata, config, only).await? {
+            return Ok(report);
         }
         ensure!(Instant::now() < end, NOT_COUNTED);
         sleep(POLL_INTERVAL.scaled()).await;
@@ -240,17 +241,18 @@ async fn show(metadata: &Metadata, subject: Option<&QuotaSubject>) -> Result<()>
         subject.is_none_or(|subject| subject.bucket.as_ref() == bucket && owner.as_deref() == user)
     };
     let mut rows = Vec::new();
-    for BucketUsageReport { bucket, used, quota } in all.iter().filter(|held| !held.quota.is_unlimited()) {
+    for BucketUsageReport { bucket, used, quota } in all.iter().filter(|report| !report.quota.is_unlimited())
+    {
         if is_selected(Some(&bucket.name), None) {
             rows.push([row(format!("bucket {}", bucket.name), *used, *quota), vec!["-".to_owned()]].concat());
         }
     }
     let mut by_owner: BTreeMap<&str, Vec<&BucketUsageReport>> = BTreeMap::new();
-    all.iter().for_each(|held| by_owner.entry(&held.bucket.owner).or_default().push(held));
+    all.iter().for_each(|report| by_owner.entry(&report.bucket.owner).or_default().push(report));
     for (key, quota) in Quota::user_quotas(&config.identities).filter(|(key, _)| is_selected(None, Some(key)))
     {
         let owned = by_owner.remove(key).unwrap_or_default();
-        let used = owned.iter().fold(Usage::default(), |sum, held| sum.plus(held.used));
+        let used = owned.iter().fold(Usage::default(), |sum, report| sum.plus(report.used));
         let buckets = used_of_limit(owned.len().to_string(), quota.buckets.map(|limit| limit.to_string()));
         rows.push([row(format!("user {key}"), used, quota), vec![buckets]].concat());
     }

@@ -215,9 +215,9 @@ mod tests {
 
     #[test]
     fn tolerance_is_computed_before_removal() {
-        let whole = status(&[1, 2, 3], &[1, 2, 3]);
-        assert_eq!(whole.tolerated_failures(), Some(1));
-        assert_eq!(tolerance_without(&whole, 3), Some(0));
+        let healthy = status(&[1, 2, 3], &[1, 2, 3]);
+        assert_eq!(healthy.tolerated_failures(), Some(1));
+        assert_eq!(tolerance_without(&healthy, 3), Some(0));
         let one_dead = status(&[1, 2], &[1, 2, 3]);
         assert_eq!(one_dead.tolerated_failures(), Some(0));
         assert_eq!(tolerance_without(&one_dead, 3), Some(0), "the dead one may go");

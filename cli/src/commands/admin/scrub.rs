@@ -79,22 +79,22 @@ async fn wait_for_scrub(metadata: &Metadata, scrub_id: u64) -> Result<ScrubProgr
 }
 
 /// Waits until repair has rebuilt what was found, for as long as it gets on.
-async fn wait_for_repair(metadata: &Metadata, mut known: ScrubProgress) -> Result<ScrubProgress> {
+async fn wait_for_repair(metadata: &Metadata, mut progress: ScrubProgress) -> Result<ScrubProgress> {
     let mut since = Instant::now();
-    while known.left > 0 && since.elapsed() < REPAIR_STALL_TIMEOUT.scaled() {
+    while progress.left > 0 && since.elapsed() < REPAIR_STALL_TIMEOUT.scaled() {
         sleep(POLL_INTERVAL).await;
         let now = sum(&cluster_status(metadata).await?);
-        if now.left < known.left {
+        if now.left < progress.left {
             since = Instant::now();
         }
-        known = now;
+        progress = now;
     }
-    Ok(known)
+    Ok(progress)
 }
 
 fn unavailable_nodes(status: &ClusterStatus) -> Vec<String> {
-    let away = status.map.nodes.iter().filter(|(_, node)| node.state == NodeState::Down);
-    away.map(|(id, _)| id.to_string()).collect()
+    let down = status.map.nodes.iter().filter(|(_, node)| node.state == NodeState::Down);
+    down.map(|(id, _)| id.to_string()).collect()
 }
 
 fn describe_damage(before: &ScrubProgress, after: &ScrubProgress) -> String {

@@ -137,8 +137,8 @@ async fn add(
     submit(&metadata, |config| {
         check_can_add(config, &user, has_explicit_key)?;
         // Who has the name already keeps it where policies name users.
-        let namesake = directory(config).persist_user(&user.display_name);
-        let documents = namesake.map(|changes| changes.documents).unwrap_or_default();
+        let same_name = directory(config).persist_user(&user.display_name);
+        let documents = same_name.map(|changes| changes.documents).unwrap_or_default();
         Ok(IdentityChange { documents, put_users: vec![user.clone()], ..IdentityChange::default() })
     })
     .await?;
@@ -172,18 +172,19 @@ fn check_can_add(config: &Config, user: &User, has_explicit_key: bool) -> Result
 async fn submit(metadata: &Metadata, build_change: impl Fn(&Config) -> Result<IdentityChange>) -> Result<()> {
     for _ in 0..ATTEMPTS_MAX {
         let config = metadata.refresh_config().await?;
-        let decided = IdentityChange { revision: config.identities.revision, ..build_change(&config)? };
-        let all = ClusterCommand::ChangeIdentities { change: decided.clone() };
-        if metadata.refresh_level().await?.level < CLUSTER_COMMANDS.level_of(&all) {
-            let put = decided.put_users.into_iter().map(|user| ClusterCommand::PutUser { user });
-            let removed = decided.removed_users.into_iter();
+        let identity_change =
+            IdentityChange { revision: config.identities.revision, ..build_change(&config)? };
+        let batch_command = ClusterCommand::ChangeIdentities { change: identity_change.clone() };
+        if metadata.refresh_level().await?.level < CLUSTER_COMMANDS.level_of(&batch_command) {
+            let put = identity_change.put_users.into_iter().map(|user| ClusterCommand::PutUser { user });
+            let removed = identity_change.removed_users.into_iter();
             let removed = removed.map(|access_key| ClusterCommand::RemoveUser { access_key });
             for command in put.chain(removed) {
                 change(metadata, command).await?;
             }
             return Ok(());
         }
-        match metadata.cluster(all).await? {
+        match metadata.cluster(batch_command).await? {
             Ok(_) => return Ok(()),
             Err(ClusterRejection::IdentitiesChanged) => {}
             Err(error) => bail!("rejected: {error}"),
@@ -215,11 +216,11 @@ async fn list(cluster: &ClusterArguments) -> Result<()> {
         cells.map(str::to_owned).to_vec()
     };
     // Users of IAM may have no access key yet.
-    let without =
+    let without_keys =
         directory.users().filter(|user| user.owner.is_none() && directory.keys_of(user).next().is_none());
-    let without = without
+    let without_keys = without_keys
         .map(|user| [user.entity.name.as_str(), "-", "-", "0", "IAM", "-"].map(str::to_owned).to_vec());
-    let rows: Vec<_> = config.users.values().map(row).chain(without).collect();
+    let rows: Vec<_> = config.users.values().map(row).chain(without_keys).collect();
     table::print(&["user", "access key", "state", "buckets", "kind", "last used"], &rows);
     Ok(())
 }
@@ -230,8 +231,8 @@ async fn last_uses(metadata: &Metadata, config: &Config) -> BTreeMap<String, Str
     for key in config.users.keys().filter_map(|access_key| ObjectKey::new(access_key).ok()) {
         groups.entry(metadata.group_of(key_usage::BUCKET, &key)).or_default().push(key);
     }
-    let asking = groups.into_iter().map(|(group, keys)| last_uses_in(metadata, group, keys));
-    join_all(asking).await.into_iter().flatten().collect()
+    let queries = groups.into_iter().map(|(group, keys)| last_uses_in(metadata, group, keys));
+    join_all(queries).await.into_iter().flatten().collect()
 }
 
 /// Of the keys that an index group knows of, until it fails to answer: with each question one waits long for a group without a leader.

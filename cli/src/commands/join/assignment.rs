@@ -177,9 +177,10 @@ fn find_replaced(shared: &SharedConfig, used: &UsedIds, name: &str) -> Result<Re
     };
     let address = shared.replica(host);
     let at_address = used.replicas.iter().find(|(_, at)| at.to_string().eq_ignore_ascii_case(&address));
-    let host_option = host.replica();
-    let replica = host_option.map(|host_option| at_address.map_or(host_option, |(id, _)| *id));
-    Ok(ReplacedHost { host: Some(host.id), replica, is_renumbered: replica != host_option })
+    let configured_replica = host.replica();
+    let replica =
+        configured_replica.map(|configured_replica| at_address.map_or(configured_replica, |(id, _)| *id));
+    Ok(ReplacedHost { host: Some(host.id), replica, is_renumbered: replica != configured_replica })
 }
 
 /// What is added to the file.
@@ -197,19 +198,16 @@ fn section(id: u32, options: &JoinOptions, replaced: Option<&ReplacedHost>) -> S
     if is_requested("meta") {
         let replica =
             replaced.filter(|replaced| replaced.is_renumbered).and_then(|replaced| replaced.replica);
-        let host_option = replica.map_or("true".to_owned(), |replica| format!("{{ replaces = {replica} }}"));
-        text += &format!("meta = {host_option}\n");
+        let value = replica.map_or("true".to_owned(), |replica| format!("{{ replaces = {replica} }}"));
+        text += &format!("meta = {value}\n");
     }
     if is_requested("node") || options.roles.is_empty() {
         let disks = options.disks.iter().map(|dir| quoted(dir)).collect::<Vec<_>>().join(", ");
         let disks = (!disks.is_empty()).then(|| format!("disks = [{disks}]"));
         let capacity = options.capacity.map(|capacity| format!("capacity = \"{capacity}\""));
-        let host_option = disks.into_iter().chain(capacity).collect::<Vec<_>>().join(", ");
-        text += &if host_option.is_empty() {
-            "node = true\n".to_owned()
-        } else {
-            format!("node = {{ {host_option} }}\n")
-        };
+        let value = disks.into_iter().chain(capacity).collect::<Vec<_>>().join(", ");
+        text +=
+            &if value.is_empty() { "node = true\n".to_owned() } else { format!("node = {{ {value} }}\n") };
     }
     text + if is_requested("gateway") { "gateway = true\n" } else { "" }
 }
@@ -244,8 +242,8 @@ mod tests {
 
     fn config_with(assignments: &[&HostAssignment]) -> Config {
         let mut identities = Identities::default();
-        for assign in assignments {
-            let (name, text) = host_document(assign.id, assign.section.as_ref().unwrap());
+        for assignment in assignments {
+            let (name, text) = host_document(assignment.id, assignment.section.as_ref().unwrap());
             identities.documents.insert(name, text.unwrap());
         }
         Config { identities: Arc::new(identities), ..Config::default() }
@@ -265,8 +263,8 @@ mod tests {
         let node: NodeFile = shared.process_config(&shared.hosts[4], "node").unwrap().try_into().unwrap();
         assert_eq!((node.listen[0].as_str(), node.targets[1].id), ("10.0.0.9:9201", 6002));
         let elsewhere = JoinOptions { address: "10.0.0.8".to_owned(), ..options("new-b", &["node"], None) };
-        let namesake = assign(BASE, &config_with(&[&first, &second]), &used(), &elsewhere).unwrap_err();
-        assert!(namesake.to_string().contains("pass --address 10.0.0.9"), "{namesake}");
+        let duplicate = assign(BASE, &config_with(&[&first, &second]), &used(), &elsewhere).unwrap_err();
+        assert!(duplicate.to_string().contains("pass --address 10.0.0.9"), "{duplicate}");
         let known = assign(&second.text, &config, &used(), &options("new-c", &["node"], None)).unwrap();
         assert_eq!(known.id, 7, "the file had all of them");
     }
@@ -276,9 +274,9 @@ mod tests {
         let (config, roles) = (Config::default(), ["meta"]);
         let rejected = assign(BASE, &config, &used(), &options("storage-2", &roles, None)).unwrap_err();
         assert!(rejected.to_string().contains("pass --replace 2"), "{rejected}");
-        for (name, find_replaced) in [("storage-2", "2"), ("other", "storage-2")] {
-            let place = assign(BASE, &config, &used(), &options(name, &roles, Some(find_replaced))).unwrap();
-            let shared = SharedConfig::read(place.text.parse().unwrap()).unwrap();
+        for (name, replaced) in [("storage-2", "2"), ("other", "storage-2")] {
+            let assignment = assign(BASE, &config, &used(), &options(name, &roles, Some(replaced))).unwrap();
+            let shared = SharedConfig::read(assignment.text.parse().unwrap()).unwrap();
             let part = shared.process_config(shared.host(name).unwrap(), "meta").unwrap();
             let replica: MetaFile = part.try_into().unwrap();
             assert_eq!((replica.id, replica.replaces), (5, Some(2)), "{name}");

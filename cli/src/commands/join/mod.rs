@@ -107,10 +107,10 @@ pub async fn run(arguments: JoinArguments) -> Result<()> {
     if needs_master && bundle.master_key.is_none() {
         // It may be on the hosts of some replicas only.
         for other in replicas.iter().filter(|other| **other != arguments.address) {
-            if let Ok((more, _)) = fetch_bundle(other, &arguments.token, &request).await
-                && more.master_key.is_some()
+            if let Ok((other_bundle, _)) = fetch_bundle(other, &arguments.token, &request).await
+                && other_bundle.master_key.is_some()
             {
-                bundle = more;
+                bundle = other_bundle;
                 break;
             }
         }
@@ -151,7 +151,7 @@ fn start(arguments: &JoinArguments, file: &Path, roles: &[&str], has_units: bool
 /// What the cluster waits for, once the processes run.
 fn print_next_steps(shared: &SharedConfig, host: &Host, file: &Path) {
     let file = file.display();
-    match shared.process_config(host, "meta").map(|part| part.get("replaces").cloned()) {
+    match shared.process_config(host, "meta").map(|process_config| process_config.get("replaces").cloned()) {
         Ok(Some(old)) => {
             println!("once it is running, its metadata replica replaces replica {old} as a voter")
         }
@@ -194,10 +194,10 @@ async fn fetch_bundle(
     token: &JoinToken,
     request: &BundleRequest,
 ) -> Result<(JoinBundle, String)> {
-    let welcome = request_join(at, token, &serde_json::to_vec(request)?).await?;
-    let bundle = serde_json::from_slice(&welcome.payload)
+    let response = request_join(at, token, &serde_json::to_vec(request)?).await?;
+    let bundle = serde_json::from_slice(&response.payload)
         .context("failed to parse the replica's response: it may run a different version")?;
-    Ok((bundle, welcome.local_address.to_string()))
+    Ok((bundle, response.local_address.to_string()))
 }
 
 /// As a member, which this machine is from now on.
@@ -269,13 +269,13 @@ fn validate(assignment: &HostAssignment, into: &Path) -> Result<()> {
     if !this_host.roles().any(|role| role == "node") {
         return Ok(());
     }
-    let part = shared.process_config(this_host, "node")?;
-    if !part.contains_key("target") {
+    let process_config = shared.process_config(this_host, "node")?;
+    if !process_config.contains_key("target") {
         bail!(
             "the cluster's configuration lists no disks: pass --disks '/mnt/disk-{{1...12}}/tenfour' --capacity 18TiB"
         );
     }
-    let node: NodeFile = part.try_into().context("invalid node configuration")?;
+    let node: NodeFile = process_config.try_into().context("invalid node configuration")?;
     install::create_disk_dirs(&node, into)
 }
 

@@ -98,11 +98,11 @@ pub async fn run(SupportArguments { which: cluster, output }: SupportArguments) 
     }
     let file = File::options().write(true).create_new(true).mode(0o600).open(&path);
     let file = file.with_context(|| format!("failed to create {}", path.display()))?;
-    let packed = gather(&cluster).await;
-    let contents = packed.contents();
+    let bundle = gather(&cluster).await;
+    let contents = bundle.contents();
     let mut archive = Archive::new(file, now_ms() / 1000);
     archive.add(CONTENTS, contents.as_bytes()).with_path(&path)?;
-    for member in &packed.members {
+    for member in &bundle.members {
         archive.add(&member.name, &member.bytes).with_path(&path)?;
     }
     let bytes = archive.finish().with_path(&path)?;
@@ -217,8 +217,8 @@ fn add_logs(bundle: &mut Bundle, dir: &Path) {
 
 fn read_tail(path: &Path) -> Result<Vec<u8>> {
     let mut file = File::open(path).with_path(path)?;
-    let begin = file.metadata().with_path(path)?.len().saturating_sub(LOG_BYTES_MAX);
-    file.seek(SeekFrom::Start(begin)).with_path(path)?;
+    let start = file.metadata().with_path(path)?.len().saturating_sub(LOG_BYTES_MAX);
+    file.seek(SeekFrom::Start(start)).with_path(path)?;
     let mut bytes = Vec::new();
     file.take(LOG_BYTES_MAX).read_to_end(&mut bytes).with_path(path)?;
     Ok(bytes)

@@ -148,13 +148,13 @@ fn per_second(before: Option<&HistogramSnapshot>, after: &HistogramSnapshot, sec
 }
 
 fn disks(before: &Sample, after: &Sample, seconds: f64) -> Vec<DiskRate> {
-    let rate = |(place, disk): (&(NodeId, TargetId), &DiskMetrics)| {
-        let old = before.disks.get(place);
+    let rate = |(key, disk): (&(NodeId, TargetId), &DiskMetrics)| {
+        let old = before.disks.get(key);
         let (writes, flushes, reads) =
             (old.map(|old| &old.writes), old.map(|old| &old.flushes), old.map(|old| &old.reads));
         DiskRate {
-            node: place.0.0,
-            disk: place.1.0,
+            node: key.0.0,
+            disk: key.1.0,
             writes_per_second: per_second(writes, &disk.writes, seconds),
             reads_per_second: per_second(reads, &disk.reads, seconds),
             write_seconds: mean(writes, &disk.writes),
@@ -222,7 +222,7 @@ mod tests {
         histogram.snapshot()
     }
 
-    fn sample(seconds: u64, begin: Instant, disks: &[(u32, HistogramSnapshot)]) -> Sample {
+    fn sample(seconds: u64, start: Instant, disks: &[(u32, HistogramSnapshot)]) -> Sample {
         let metrics = |(id, flushes): &(u32, HistogramSnapshot)| {
             let target = TargetId(*id * 10);
             (
@@ -231,7 +231,7 @@ mod tests {
             )
         };
         Sample {
-            at: begin + Duration::from_secs(seconds),
+            at: start + Duration::from_secs(seconds),
             gateways: BTreeMap::new(),
             disks: disks.iter().map(metrics).collect(),
             replicas: BTreeMap::new(),
@@ -240,34 +240,34 @@ mod tests {
 
     #[test]
     fn currently_slow_disk_is_listed_first() {
-        let begin = Instant::now();
+        let start = Instant::now();
         let before: Vec<_> = (1..=14).map(|id| (id, times(100, 3))).collect();
         let mut after: Vec<_> = (1..=14).map(|id| (id, times(110, 3))).collect();
         after[6].1 = times(100, 3);
         after[6].1.add(&times(5, 200));
-        let rates = Rates::between(&sample(0, begin, &before), &sample(5, begin, &after));
+        let rates = Rates::between(&sample(0, start, &before), &sample(5, start, &after));
         let first = &rates.disks[0];
         assert_eq!((first.node, first.disk, first.is_slow), (7, 70, true));
         assert!((first.flush_seconds.unwrap() - 0.2).abs() < 1e-9, "of what it did meanwhile");
         assert!(rates.disks[1..].iter().all(|disk| !disk.is_slow));
         // When nothing happens, what happened before is shown.
-        let rates = Rates::between(&sample(5, begin, &after), &sample(10, begin, &after));
+        let rates = Rates::between(&sample(5, start, &after), &sample(10, start, &after));
         assert_eq!((rates.disks[0].node, rates.disks[0].writes_per_second), (7, 0.0));
     }
 
     #[test]
     fn hung_disk_is_slow_before_any_operation_completes() {
-        let begin = Instant::now();
+        let start = Instant::now();
         let mut hangs =
-            sample(1, begin, &[(1, times(9, 1)), (2, times(9, 1)), (3, HistogramSnapshot::default())]);
+            sample(1, start, &[(1, times(9, 1)), (2, times(9, 1)), (3, HistogramSnapshot::default())]);
         hangs.disks.get_mut(&(NodeId(3), TargetId(30))).unwrap().busy_ms = 4000;
-        let rates = Rates::between(&sample(0, begin, &[]), &hangs);
+        let rates = Rates::between(&sample(0, start, &[]), &hangs);
         assert_eq!((rates.disks[0].node, rates.disks[0].is_slow), (3, true));
     }
 
     #[test]
     fn rates_sum_gateways_over_the_sample_interval() {
-        let (begin, requests) = (Instant::now(), RequestCounters::default());
+        let (start, requests) = (Instant::now(), RequestCounters::default());
         let get = CompletedRequest {
             operation: Operation::GetObject,
             transport: RequestTransport::Http,
@@ -281,12 +281,12 @@ mod tests {
         };
         let sample_at = |seconds| {
             let gateways = ["a", "b"].map(|name| (name.to_owned(), requests.metrics())).into();
-            Sample { gateways, ..sample(seconds, begin, &[]) }
+            Sample { gateways, ..sample(seconds, start, &[]) }
         };
-        requests.record(&get, SlowRequest::default);
+        requests.latencies(&get, SlowRequest::default);
         let before = sample_at(0);
-        (0..10).for_each(|_| requests.record(&get, SlowRequest::default));
-        requests.record(&CompletedRequest { status: Some(500), ..get }, SlowRequest::default);
+        (0..10).for_each(|_| requests.latencies(&get, SlowRequest::default));
+        requests.latencies(&CompletedRequest { status: Some(500), ..get }, SlowRequest::default);
         let rates = Rates::between(&before, &sample_at(2));
         let [gets] = &rates.operations[..] else { panic!("{rates:?}") };
         assert_eq!(
@@ -295,6 +295,6 @@ mod tests {
         );
         assert!(gets.first_byte_p99_seconds.unwrap() <= 0.0025);
         assert_eq!(rates.slowest_requests.len(), REQUESTS_MAX);
-        assert!(Rates::between(&sample(0, begin, &[]), &sample_at(2)).operations.is_empty());
+        assert!(Rates::between(&sample(0, start, &[]), &sample_at(2)).operations.is_empty());
     }
 }

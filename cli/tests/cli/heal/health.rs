@@ -28,19 +28,19 @@ fn eventually_contains(expected: &[&str], output: impl Fn() -> String) {
 
 #[test]
 fn all_outputs_report_an_unmounted_disk_and_keep_reporting_it_after_the_rebuild() {
-    let place = TestDirectory::new();
-    let up = TestCluster::start(&place, 1, &["--nodes", "1"]);
+    let temp_dir = TestDirectory::new();
+    let up = TestCluster::start(&temp_dir, 1, &["--nodes", "1"]);
     let run = |arguments: &[&str]| {
         let output = Command::new(program()).args(arguments).arg("--data").arg(&up.dir).output();
         String::from_utf8_lossy(&output.expect("it runs").stdout).into_owned()
     };
     // `up` gives each node one disk, so node 1 hands over to a node that this test configures.
-    let disk = |id: u32| place.path().join(format!("disk-{id}"));
+    let disk = |id: u32| temp_dir.path().join(format!("disk-{id}"));
     let mut file: NodeFile = config::read(&up.dir.join("node-01/config.toml")).expect("a node's file");
     (file.id, file.listen) = (2, vec![format!("127.0.0.1:{}", crate::common::free_ports(1))]);
     file.targets = (21..=25).map(|id| target(id, &disk(id), 256 << 20)).collect();
     (21..=25).for_each(|id| std::fs::create_dir(disk(id)).expect("a mount point"));
-    let node_file = place.path().join("node.toml");
+    let node_file = temp_dir.path().join("node.toml");
     config::write_private(&node_file, &file).expect("its file");
     let start_node = || {
         let mut node = Command::new(program());
@@ -86,7 +86,7 @@ fn all_outputs_report_an_unmounted_disk_and_keep_reporting_it_after_the_rebuild(
     all_report("ok", 0, 1, 0);
 
     drop(node);
-    std::fs::rename(disk(21), place.path().join("unmounted")).expect("unmounted");
+    std::fs::rename(disk(21), temp_dir.path().join("unmounted")).expect("unmounted");
     let _node = start_node();
     let degraded = all_report("critical", 2, 0, 1);
     assert!(degraded["stripes_below_full_width"].as_u64() > Some(0), "{degraded:#}");

@@ -105,16 +105,16 @@ impl CudaArray {
         let pointer = |name: &CStr| {
             // SAFETY: a live object, which is asked whether it is a capsule of that name before it is asked what it holds.
             unsafe {
-                let is_one = ffi::PyCapsule_IsValid(object.as_ptr(), name.as_ptr()) != 0;
-                is_one.then(|| ffi::PyCapsule_GetPointer(object.as_ptr(), name.as_ptr()))
+                let is_capsule = ffi::PyCapsule_IsValid(object.as_ptr(), name.as_ptr()) != 0;
+                is_capsule.then(|| ffi::PyCapsule_GetPointer(object.as_ptr(), name.as_ptr()))
             }
         };
-        let (tensor, is_writable) = if let Some(held) = pointer(PLAIN) {
+        let (tensor, is_writable) = if let Some(contents) = pointer(PLAIN) {
             // SAFETY: what a capsule of that name holds begins with this structure, and lives as long as the capsule.
-            (unsafe { &*held.cast::<Tensor>() }, true)
-        } else if let Some(held) = pointer(VERSIONED) {
+            (unsafe { &*contents.cast::<Tensor>() }, true)
+        } else if let Some(contents) = pointer(VERSIONED) {
             // SAFETY: as above.
-            let versioned = unsafe { &*held.cast::<VersionedTensor>() };
+            let versioned = unsafe { &*contents.cast::<VersionedTensor>() };
             if versioned.major != 1 {
                 return Err(PyBufferError::new_err(format!(
                     "unsupported DLPack version {}",

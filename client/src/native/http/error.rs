@@ -14,15 +14,15 @@ pub(super) fn to_failure(error: ClientError, is_mutation: bool) -> Failure {
         }
         ClientError::Status { status, text } => {
             let reported_code = text_of(&text, "Code");
-            let is_of_s3 = reported_code.is_some();
+            let is_s3_error = reported_code.is_some();
             let message = text_of(&text, "Message").unwrap_or_else(|| status.to_string());
-            let mut denial =
+            let mut rejected =
                 rejection(reported_code.unwrap_or_else(|| code_for_status(status).to_owned()), message);
             // A gateway that says so did nothing. Something between may have lost it in the middle of the request.
-            if status == StatusCode::SERVICE_UNAVAILABLE && !is_of_s3 {
-                denial.retry = Retry::OutcomeUnknown;
+            if status == StatusCode::SERVICE_UNAVAILABLE && !is_s3_error {
+                rejected.retry = Retry::OutcomeUnknown;
             }
-            denial.into()
+            rejected.into()
         }
         ClientError::Unreachable(_) => Failure::broken(false),
         ClientError::Connection(_) | ClientError::TimedOut => Failure::broken(is_mutation),

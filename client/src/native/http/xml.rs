@@ -44,13 +44,13 @@ pub(super) fn versions(xml: &str) -> Option<(Vec<VersionEntry>, Option<String>)>
     for prefix in elements(xml, "CommonPrefixes") {
         entries.push(VersionEntry::CommonPrefix(decoded(prefix, "Prefix")?));
     }
-    let place = |entry: &VersionEntry| match entry {
+    let sort_key = |entry: &VersionEntry| match entry {
         VersionEntry::Version { key, is_latest, modified_ms, .. } => {
             (key.clone(), !is_latest, u64::MAX - modified_ms)
         }
         VersionEntry::CommonPrefix(prefix) => (prefix.clone(), false, 0),
     };
-    entries.sort_by_cached_key(place);
+    entries.sort_by_cached_key(sort_key);
     let next = (text_of(xml, "IsTruncated")? == "true").then(|| {
         let id = text_of(xml, "NextVersionIdMarker").unwrap_or_default();
         Some(format!("{id} {}", decoded(xml, "NextKeyMarker")?))

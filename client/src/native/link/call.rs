@@ -60,7 +60,7 @@ impl Call {
             None => loop {
                 match self.events.recv().await {
                     Some(Event::Reply(reply)) => break reply.grants,
-                    Some(Event::Broken(held)) => break held,
+                    Some(Event::Broken(grants)) => break grants,
                     Some(Event::WriteHere(..) | Event::Entries(_) | Event::Versions(_)) => {}
                     None => break RequestGrants::default(),
                 }
@@ -100,7 +100,7 @@ impl Call {
         loop {
             match self.next_event(deadline).await {
                 Event::Reply(reply) => return Ok(*reply),
-                Event::Broken(held) => return Err(held),
+                Event::Broken(grants) => return Err(grants),
                 // Not what was asked for; the answer will come all the same.
                 Event::WriteHere(..) | Event::Entries(_) | Event::Versions(_) => {}
             }

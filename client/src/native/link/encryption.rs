@@ -19,8 +19,8 @@ pub(super) fn transport_binding(
     peer_greeting: &Greeting,
 ) -> Result<TransportBinding, Error> {
     let (name, binding) = (connection.provider().to_string(), connection.channel_binding());
-    let carrier = TransportBinding::new(&name, binding, connection.wanted_encryption(), peer_greeting);
-    carrier.ok_or(Error::Untrusted("encryption was disabled by an intermediary (downgrade detected)"))
+    let transport = TransportBinding::new(&name, binding, connection.wanted_encryption(), peer_greeting);
+    transport.ok_or(Error::Untrusted("encryption was disabled by an intermediary (downgrade detected)"))
 }
 
 /// The key that goes with requests, if the client has one: never where others could read it.

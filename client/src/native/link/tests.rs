@@ -101,13 +101,13 @@ async fn has_no_connection(listener: &TcpListener) -> bool {
 #[tokio::test]
 async fn unsent_get_is_retried_with_its_buffer() {
     let fixture = Fixture::new().await;
-    let held_up = fixture.link.sealer.lock().await;
+    let send_lock = fixture.link.sealer.lock().await;
     let (client, into) = (fixture.client.clone(), fixture.client.buffer(4096).await.unwrap());
     let get =
         tokio::spawn(async move { client.get_object("bucket", "key", into, &GetOptions::default()).await });
     fixture.wait_for_counts((1, 1)).await;
     fixture.link.core.connection.close().await;
-    drop(held_up);
+    drop(send_lock);
     let (buffer, got) = timeout(TIMEOUT, get).await.unwrap().unwrap();
     assert_eq!(buffer.map(|buffer| buffer.len()), Some(4096));
     assert!(matches!(got, Err(Error::Connect(_))), "the second try was to connect anew: {got:?}");
@@ -135,7 +135,7 @@ async fn cancelled_small_put_releases_its_slot() {
     let fixture = Fixture::new().await;
     let body = fixture.client.buffer(100).await.unwrap().freeze();
     let options = PutOptions::default();
-    let held_up = fixture.link.sealer.lock().await;
+    let send_lock = fixture.link.sealer.lock().await;
     for _ in 0..3 {
         let mut put = Box::pin(fixture.client.put_object("bucket", "key", &body, &options));
         assert!(timeout(Duration::from_millis(20), &mut put).await.is_err());
@@ -143,7 +143,7 @@ async fn cancelled_small_put_releases_its_slot() {
         drop(put);
         assert_eq!(fixture.counts(), (0, 1));
     }
-    drop(held_up);
+    drop(send_lock);
     // The next one goes out in it.
     let mut put = Box::pin(fixture.client.put_object("bucket", "key", &body, &options));
     let received = tokio::select! {
@@ -161,9 +161,9 @@ async fn connection_is_replaced_before_session_expiry() {
     let other_listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let config = &mut Arc::get_mut(&mut fixture.client.inner).unwrap().config;
     config.endpoints.push(Endpoint::Tcp(other_listener.local_addr().unwrap()));
-    let hung_up_on = async { drop(next.accept().await.unwrap()) };
+    let accept_and_close = async { drop(next.accept().await.unwrap()) };
     fixture.client.inner.shared_link().replace_at = Some(tokio::time::Instant::now());
-    let (route, ()) = timeout(TIMEOUT, async { tokio::join!(fixture.client.route(), hung_up_on) })
+    let (route, ()) = timeout(TIMEOUT, async { tokio::join!(fixture.client.route(), accept_and_close) })
         .await
         .expect("another is made");
     assert!(matches!(route, Ok(Route::Rdma(link)) if Arc::ptr_eq(&link, &fixture.link)));
@@ -192,12 +192,12 @@ async fn fails_over_on_shutdown_but_not_on_request_error() {
     let (rejected, ()) = timeout(TIMEOUT, async { tokio::join!(head, both_attempts) }).await.unwrap();
     assert!(matches!(rejected, Err(Error::Refused(_))), "{rejected:?}");
     assert!(has_no_connection(&next).await, "there is no other gateway to ask");
-    let hung_up_on = async {
+    let accept_and_close = async {
         response(SHUTTING_DOWN_MESSAGE).await;
         drop(next.accept().await.unwrap());
     };
     let head = fixture.client.head_object("bucket", "key", &options);
-    let (rejected, ()) = timeout(TIMEOUT, async { tokio::join!(head, hung_up_on) }).await.unwrap();
+    let (rejected, ()) = timeout(TIMEOUT, async { tokio::join!(head, accept_and_close) }).await.unwrap();
     assert!(matches!(rejected, Err(Error::Connect(_))), "the second try was to connect anew: {rejected:?}");
 }
 
@@ -209,7 +209,7 @@ async fn fails_over_from_unavailable_gateway() {
     let config = &mut Arc::get_mut(&mut fixture.client.inner).unwrap().config;
     config.endpoints.push(Endpoint::Tcp(other_listener.local_addr().unwrap()));
     let options = GetOptions::default();
-    let answering = async {
+    let mock_gateway = async {
         let (id, _) = fixture.next_request(&mut Opener::new([1; 32])).await;
         let (code, message) = ("ServiceUnavailable".to_owned(), "The metadata cannot be reached.".to_owned());
         let error = Refusal { code, message, retry: Retry::Later };
@@ -221,7 +221,7 @@ async fn fails_over_from_unavailable_gateway() {
     };
     let head = fixture.client.head_object("bucket", "key", &options);
     let (rejected, ()) =
-        timeout(TIMEOUT, async { tokio::join!(head, answering) }).await.expect("another is asked");
+        timeout(TIMEOUT, async { tokio::join!(head, mock_gateway) }).await.expect("another is asked");
     assert!(matches!(rejected, Err(Error::Connect(_))), "{rejected:?}");
 }
 
@@ -246,7 +246,7 @@ async fn oversized_get_is_split_into_ranges() {
     let fixture = Fixture::new().await;
     let bytes: Vec<u8> = (0..2500).map(|at| (at % 251) as u8).collect();
     let etag = ETag { md5: [3; 16], parts: None };
-    let answering = async {
+    let mock_gateway = async {
         let (mut opener, mut sealer) = (Opener::new([1; 32]), Sealer::new([2; 32]));
         let mut ranges = Vec::new();
         for _ in 0..4 {
@@ -278,7 +278,8 @@ async fn oversized_get_is_split_into_ranges() {
     };
     let (into, options) = (fixture.client.buffer(3000).await.unwrap(), GetOptions::default());
     let reading = fixture.client.get_by_ranges(&fixture.link, ("bucket", "key"), into, &options, 1000);
-    let ((buffer, got), ranges) = timeout(TIMEOUT, async { tokio::join!(reading, answering) }).await.unwrap();
+    let ((buffer, got), ranges) =
+        timeout(TIMEOUT, async { tokio::join!(reading, mock_gateway) }).await.unwrap();
     assert_eq!(got.map(|got| (got.range, got.bytes)).ok(), Some(((0, 2500), 2500)));
     assert!(buffer.unwrap()[..2500] == bytes);
     assert_eq!(ranges, [(0, 1000, 1000), (1000, 2000, 1000), (2000, 2500, 500)]);

@@ -64,7 +64,7 @@ async fn required_encryption_rejects_plain_http() {
     config.encryption = WireEncryption::Always;
     config.fallback_http = Some("http://127.0.0.1:1".to_owned());
     let error = Client::connect(config).await.err().unwrap();
-    assert!(matches!(&error, Error::Config(reported) if reported.contains("is unencrypted")), "{error}");
+    assert!(matches!(&error, Error::Config(message) if message.contains("is unencrypted")), "{error}");
 }
 
 #[tokio::test]

@@ -49,8 +49,8 @@ pub(super) fn expand_disks(part: &mut Table, node: u32) -> Result<()> {
 /// The last number in a folder's name, if a disk's id has room for it.
 fn number_of(dir: &str) -> Option<u32> {
     let digits = dir.trim_end_matches(|letter: char| !letter.is_ascii_digit());
-    let begin = digits.rfind(|letter: char| !letter.is_ascii_digit()).map_or(0, |at| at + 1);
-    let number = digits.get(begin..)?.parse().ok()?;
+    let start = digits.rfind(|letter: char| !letter.is_ascii_digit()).map_or(0, |at| at + 1);
+    let number = digits.get(start..)?.parse().ok()?;
     (1..DISKS_PER_NODE).contains(&number).then_some(number)
 }
 

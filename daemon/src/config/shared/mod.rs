@@ -124,15 +124,15 @@ impl Host {
 
     /// The number of its metadata replica, if it runs one.
     pub fn replica(&self) -> Option<u64> {
-        let explicit_id = self.role_options.get("meta")?.get("id").and_then(Value::as_integer);
-        Some(explicit_id.and_then(|id| id.try_into().ok()).unwrap_or_else(|| self.id.into()))
+        let explicit = self.role_options.get("meta")?.get("id").and_then(Value::as_integer);
+        Some(explicit.and_then(|id| id.try_into().ok()).unwrap_or_else(|| self.id.into()))
     }
 
     /// Where others reach a process: at the host's address, whichever it listens at, and at this port.
     pub fn endpoint(&self, port: u16) -> String {
-        let explicit_id =
+        let host =
             if self.address.contains(':') { format!("[{}]", self.address) } else { self.address.clone() };
-        format!("{explicit_id}:{port}")
+        format!("{host}:{port}")
     }
 }
 
@@ -201,16 +201,16 @@ impl SharedConfig {
     /// Where others reach a metadata replica.
     pub fn replica(&self, host: &Host) -> String {
         let listen = |options: &Table| options.get("listen").and_then(Value::as_str).map(str::to_owned);
-        let explicit_id = host.role_options.get("meta").and_then(listen);
-        let listen = explicit_id.or_else(|| self.options.get("meta").and_then(listen));
+        let explicit = host.role_options.get("meta").and_then(listen);
+        let listen = explicit.or_else(|| self.options.get("meta").and_then(listen));
         let port = listen.and_then(|listen| listen.rsplit_once(':')?.1.parse().ok());
         host.endpoint(port.unwrap_or(META_PORT))
     }
 
     /// The file with the gateways' master keys, where it names one.
     pub fn master_key_file(&self) -> Option<PathBuf> {
-        let explicit_id = self.hosts.iter().filter_map(|host| host.role_options.get("gateway"));
-        let mut all = self.options.get("gateway").into_iter().chain(explicit_id);
+        let per_host = self.hosts.iter().filter_map(|host| host.role_options.get("gateway"));
+        let mut all = self.options.get("gateway").into_iter().chain(per_host);
         all.find_map(|options| Some(options.get("master_key_file")?.as_str()?.into()))
     }
 
@@ -231,8 +231,8 @@ impl SharedConfig {
     pub fn host(&self, name: &str) -> Result<&Host> {
         let short = |name: &str| name.split('.').next().unwrap_or_default().to_ascii_lowercase();
         let same = self.hosts.iter().find(|host| host.name.eq_ignore_ascii_case(name));
-        let mut alike = self.hosts.iter().filter(|host| short(&host.name) == short(name));
-        match (same, alike.next(), alike.next()) {
+        let mut short_matches = self.hosts.iter().filter(|host| short(&host.name) == short(name));
+        match (same, short_matches.next(), short_matches.next()) {
             (Some(host), ..) | (None, Some(host), None) => Ok(host),
             _ => {
                 let names: Vec<&str> = self.hosts.iter().take(20).map(|host| host.name.as_str()).collect();
@@ -243,11 +243,11 @@ impl SharedConfig {
 
     /// The options of a process of a host, as its own file would have them.
     pub fn process_config(&self, host: &Host, role: &'static str) -> Result<Table> {
-        let Some(explicit_id) = host.role_options.get(role) else {
+        let Some(host_options) = host.role_options.get(role) else {
             return Err(RoleNotOnHost { host: host.name.clone(), role }.into());
         };
         let mut part = self.options.get(role).cloned().unwrap_or_default();
-        part.extend(explicit_id.clone());
+        part.extend(host_options.clone());
         let mut add = |name: &str, value: Value| {
             part.entry(name).or_insert(value);
         };
@@ -259,15 +259,15 @@ impl SharedConfig {
                     (peer.replica().unwrap_or_default().to_string(), Value::String(self.replica(peer)))
                 });
                 add("peers", Value::Table(peers.collect()));
-                if let Some(replaced_hosts) = host.replaces {
-                    let known = self.replaced_hosts.iter().find(|host| host.id == replaced_hosts);
-                    let replica = known.map_or(Some(replaced_hosts.into()), Host::replica);
+                if let Some(replaced_id) = host.replaces {
+                    let known = self.replaced_hosts.iter().find(|host| host.id == replaced_id);
+                    let replica = known.map_or(Some(replaced_id.into()), Host::replica);
                     let replica = replica.and_then(|replica| i64::try_from(replica).ok());
                     replica.into_iter().for_each(|replica| add("replaces", Value::Integer(replica)));
                 }
                 // Once there is a cluster, this counts no more. A replica with an id of its own took the place of another.
                 let first = self.replicas().chain(&self.replaced_hosts).map(|host| host.id).min();
-                add("bootstrap", Value::Boolean(first == Some(host.id) && !explicit_id.contains_key("id")));
+                add("bootstrap", Value::Boolean(first == Some(host.id) && !host_options.contains_key("id")));
             }
             "node" => {
                 add("id", Value::Integer(host.id.into()));
@@ -360,8 +360,8 @@ impl fmt::Display for NoConfigFile {
 /// The file of a process that is told none: its own, if there is one, else that for all hosts.
 pub fn default_config_path(role: &str) -> Result<PathBuf, NoConfigFile> {
     let shared = Path::new(SHARED_FILE);
-    let explicit_id = shared.with_file_name(format!("{role}.toml"));
-    [explicit_id, shared.to_owned()].into_iter().find(|file| file.exists()).ok_or(NoConfigFile)
+    let role_file = shared.with_file_name(format!("{role}.toml"));
+    [role_file, shared.to_owned()].into_iter().find(|file| file.exists()).ok_or(NoConfigFile)
 }
 
 /// The configuration of a process: from its own file, or from one for all hosts, and from the environment.

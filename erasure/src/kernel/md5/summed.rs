@@ -20,7 +20,7 @@ const FOLD_BYTES: usize = size_of::<__m128i>();
 pub(super) unsafe fn compress(chain: &mut Chain, input: &[u8], before: u64) -> u64 {
     const FOLD_CONSTANTS: [i64; 2] = fold_constants(128);
     let mut chains = [*chain; LANES_MAX];
-    let moves = _mm_set_epi64x(FOLD_CONSTANTS[1], FOLD_CONSTANTS[0]);
+    let constants = _mm_set_epi64x(FOLD_CONSTANTS[1], FOLD_CONSTANTS[0]);
     // What came before is added to the first bytes.
     let (mut folded, mut carried) = (_mm_setzero_si128(), _mm_set_epi64x(0, (!before).cast_signed()));
     for block in input.chunks_exact(BLOCK_BYTES) {
@@ -29,8 +29,8 @@ pub(super) unsafe fn compress(chain: &mut Chain, input: &[u8], before: u64) -> u
         for next in block.chunks_exact(FOLD_BYTES) {
             // SAFETY: 16 bytes are there; the read needs no alignment.
             let next = unsafe { _mm_loadu_si128(next.as_ptr().cast()) };
-            let first = _mm_clmulepi64_si128::<0x00>(folded, moves);
-            let second = _mm_clmulepi64_si128::<0x11>(folded, moves);
+            let first = _mm_clmulepi64_si128::<0x00>(folded, constants);
+            let second = _mm_clmulepi64_si128::<0x11>(folded, constants);
             folded = _mm_xor_si128(_mm_xor_si128(first, second), _mm_xor_si128(next, carried));
             carried = _mm_setzero_si128();
         }

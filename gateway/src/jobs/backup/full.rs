@@ -34,8 +34,8 @@ impl FullBackupTask {
 
     /// What became of it, and its number, when it has ended.
     pub(super) fn try_join(&mut self) -> Option<(u64, Option<BackupError>)> {
-        let try_join = self.task.try_join_next()?;
-        Some((self.number(), try_join.ok().and_then(Result::err)))
+        let result = self.task.try_join_next()?;
+        Some((self.number(), result.ok().and_then(Result::err)))
     }
 
     /// Gives up a slow one when no increment can be taken any more, as after a split. Until it was whole there would be no new backup, and none could

@@ -160,9 +160,9 @@ impl SchedulerTask {
             Err(_) => false,
         };
         if needs_full && self.observed.is_backoff_over(Instant::now()) {
-            let (gateway, kept) = (self.gateway.clone(), self.retention);
+            let (gateway, retention) = (self.gateway.clone(), self.retention);
             self.full = FullBackupTask::start(can_increment, |started| async move {
-                let series = Series::read(&gateway, kept).await?;
+                let series = Series::read(&gateway, retention).await?;
                 gateway.back_up_full(&series, Some(series.rate_limit(can_increment)), &started).await
             });
         }

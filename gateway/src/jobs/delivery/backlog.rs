@@ -79,12 +79,16 @@ impl BacklogState {
     }
 
     pub(super) fn next_action(&self, rank: u32, is_known: bool, now: Instant) -> BacklogAction {
-        let unmoved = now - self.since;
+        let stalled_for = now - self.since;
         if self.is_running || now < self.retry_at {
             BacklogAction::Wait
         } else if !is_known {
-            if unmoved > ABANDONED_AFTER.scaled() { BacklogAction::Abandoned } else { BacklogAction::Wait }
-        } else if rank == 0 || self.is_owner || unmoved > TAKEOVER_TIMEOUT.scaled() * rank {
+            if stalled_for > ABANDONED_AFTER.scaled() {
+                BacklogAction::Abandoned
+            } else {
+                BacklogAction::Wait
+            }
+        } else if rank == 0 || self.is_owner || stalled_for > TAKEOVER_TIMEOUT.scaled() * rank {
             BacklogAction::Deliver
         } else {
             BacklogAction::Wait

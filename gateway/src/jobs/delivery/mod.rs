@@ -147,8 +147,8 @@ impl Delivery {
         for result in join_all(polls).await {
             match result {
                 Ok((group, backlogs)) => {
-                    let full = backlogs.into_iter().filter(|(_, backlog)| backlog.waiting > 0);
-                    waiting.extend(full.map(|(target, backlog)| ((group, target), backlog)));
+                    let non_empty = backlogs.into_iter().filter(|(_, backlog)| backlog.waiting > 0);
+                    waiting.extend(non_empty.map(|(target, backlog)| ((group, target), backlog)));
                 }
                 Err(error) => failed = Some(error),
             }

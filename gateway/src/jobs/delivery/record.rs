@@ -8,11 +8,11 @@ use tenfour_ops::notification;
 
 /// One message. Its `sequencer` tells which of two events of one key came later: the greater, as text.
 pub(super) fn message(event: &Event, region: &str) -> Bytes {
-    let notice = &event.notification;
-    let name = notification::name(notice.kind).trim_start_matches("s3:");
+    let details = &event.notification;
+    let name = notification::name(details.kind).trim_start_matches("s3:");
     let mut object = Map::new();
     object.insert("key".into(), encode(event.key.as_str()).into());
-    if let Some(etag) = event.etag.filter(|_| object_remains(notice.kind)) {
+    if let Some(etag) = event.etag.filter(|_| object_remains(details.kind)) {
         object.insert("size".into(), event.size.into());
         object.insert("eTag".into(), etag.to_string().into());
     }
@@ -21,27 +21,27 @@ pub(super) fn message(event: &Event, region: &str) -> Bytes {
     }
     object.insert("sequencer".into(), format!("{:016X}", event.number).into());
     // Amazon's parsers require an IP address, or the name that S3 uses for its own actions.
-    let address = match notice.kind {
+    let address = match details.kind {
         EventKind::Expired | EventKind::ExpiredMarkerCreated => "s3.amazonaws.com",
-        _ if notice.address.is_empty() => "0.0.0.0",
-        _ => notice.address.as_str(),
+        _ if details.address.is_empty() => "0.0.0.0",
+        _ => details.address.as_str(),
     };
     let record = json!({
-        "eventVersion": version(notice.kind),
+        "eventVersion": version(details.kind),
         "eventSource": "aws:s3",
         "awsRegion": region,
-        "eventTime": iso_date(notice.at_ms),
+        "eventTime": iso_date(details.at_ms),
         "eventName": name,
-        "userIdentity": { "principalId": notice.user },
+        "userIdentity": { "principalId": details.user },
         "requestParameters": { "sourceIPAddress": address },
-        "responseElements": { "x-amz-request-id": notice.request, "x-amz-id-2": notice.request },
+        "responseElements": { "x-amz-request-id": details.request, "x-amz-id-2": details.request },
         "s3": {
             "s3SchemaVersion": "1.0",
-            "configurationId": notice.rule,
+            "configurationId": details.rule,
             "bucket": {
-                "name": notice.bucket,
-                "ownerIdentity": { "principalId": notice.owner },
-                "arn": format!("arn:aws:s3:::{}", notice.bucket),
+                "name": details.bucket,
+                "ownerIdentity": { "principalId": details.owner },
+                "arn": format!("arn:aws:s3:::{}", details.bucket),
             },
             "object": Value::Object(object),
         },

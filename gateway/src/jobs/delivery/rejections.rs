@@ -31,25 +31,26 @@ struct Rejection {
 impl RejectedEvents {
     /// Whether events behind this one, which is refused again, may be tried before it is taken.
     pub(super) fn is_overdue(&self, number: u64, now: Instant) -> bool {
-        let is_overdue = |error: &Rejection| {
-            error.attempts + 1 >= ATTEMPTS_BEFORE_DROP
-                && now.duration_since(error.since) >= REJECTED_DURATION_BEFORE_DROP.scaled()
+        let is_overdue = |rejection: &Rejection| {
+            rejection.attempts + 1 >= ATTEMPTS_BEFORE_DROP
+                && now.duration_since(rejection.since) >= REJECTED_DURATION_BEFORE_DROP.scaled()
         };
         self.waiting.get(&number).is_some_and(is_overdue)
     }
 
     /// Notes which events were refused, and whether others were taken; says which of them are given up.
     pub(super) fn record(&mut self, rejected: &[u64], any_accepted: bool, now: Instant) -> Vec<u64> {
-        let old: Vec<u64> = rejected.iter().copied().filter(|number| self.is_overdue(*number, now)).collect();
+        let overdue: Vec<u64> =
+            rejected.iter().copied().filter(|number| self.is_overdue(*number, now)).collect();
         // What is refused for the first time may have come after the last one that was taken.
-        self.waiting.values_mut().for_each(|error| error.accepts_others |= any_accepted);
+        self.waiting.values_mut().for_each(|rejection| rejection.accepts_others |= any_accepted);
         for number in rejected {
             let new = Rejection { attempts: 0, since: now, accepts_others: false };
             self.waiting.entry(*number).or_insert(new).attempts += 1;
         }
         let accepts_others =
             |number: &u64| self.waiting.get(number).is_some_and(|known| known.accepts_others);
-        let to_drop: Vec<u64> = old.into_iter().filter(accepts_others).collect();
+        let to_drop: Vec<u64> = overdue.into_iter().filter(accepts_others).collect();
         for number in &to_drop {
             self.waiting.remove(number);
         }

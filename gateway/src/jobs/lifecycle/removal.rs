@@ -24,9 +24,9 @@ impl Authorise for BucketWithRules {
     fn check(&self, config: &Config) -> Result<Bucket, AccessError> {
         let bucket = config.buckets.get(&self.bucket.name).filter(|bucket| bucket.id == self.bucket.id);
         let bucket = bucket.ok_or(AccessError::NoSuchBucket)?;
-        let now = config.settings.get(&bucket.id).ok_or(AccessError::Denied)?;
-        let is_same = Arc::ptr_eq(now, &self.settings)
-            || now.documents.get(DOCUMENT) == self.settings.documents.get(DOCUMENT);
+        let current = config.settings.get(&bucket.id).ok_or(AccessError::Denied)?;
+        let is_same = Arc::ptr_eq(current, &self.settings)
+            || current.documents.get(DOCUMENT) == self.settings.documents.get(DOCUMENT);
         if is_same { Ok(bucket.clone()) } else { Err(AccessError::Denied) }
     }
 }
@@ -70,14 +70,14 @@ impl Removal {
                 (entry, false, Conditions { is_only_version: true, ..Conditions::default() })
             }
         };
-        let is_anything = is_object && is_planted(Bug::ExpireByName);
-        let object = if is_anything { Precondition::None } else { Precondition::Version(entry.version) };
+        let is_unconditional = is_object && is_planted(Bug::ExpireByName);
+        let object = if is_unconditional { Precondition::None } else { Precondition::Version(entry.version) };
         // Without its tags it may be an object that no rule is for.
         let tags = rules.uses_tags().then(|| entry.attributes.tags.clone());
         // Whether it leaves a marker is for the group to say; the bucket's rules know the two apart.
         let leaves_marker = is_object && bucket.has_versions();
         let kind = if leaves_marker { EventKind::ExpiredMarkerCreated } else { EventKind::Expired };
-        let notice = bucket.notice(kind, &key, now_ms);
+        let notice = bucket.notification(kind, &key, now_ms);
         let marker = NewVersion {
             versioning: bucket.settings.versioning,
             nonce: rand::random(),

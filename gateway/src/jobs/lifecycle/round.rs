@@ -117,10 +117,10 @@ impl<'a> Round<'a> {
                 VersionListEntry::Version(entry) => Some(entry),
                 VersionListEntry::CommonPrefix(_) => None,
             });
-            let (mut rows, mut expired, mut whole) = (0, Vec::new(), None);
+            let (mut rows, mut expired, mut last_complete_key) = (0, Vec::new(), None);
             for entry in entries {
                 if let Some((key, _)) = after.take().filter(|(key, _)| *key != entry.key) {
-                    whole = Some(key);
+                    last_complete_key = Some(key);
                 }
                 after = Some((entry.key.clone(), Some(VersionRef::Id(entry.attributes.id))));
                 expired.extend(walk.next(entry, &target.rules, (self.now_ms, self.scanner.day)));
@@ -132,7 +132,7 @@ impl<'a> Round<'a> {
             let removals = expired.into_iter().flatten().map(Removal::Version).collect();
             self.remove(target, removals, rows, elapsed).await?;
             // Of the last key there may be more versions.
-            if let Some(key) = whole.and_then(|key| ObjectKey::new(&key).ok()) {
+            if let Some(key) = last_complete_key.and_then(|key| ObjectKey::new(&key).ok()) {
                 self.progress.after = Some(key);
             }
             if !more || after.is_none() {
@@ -182,7 +182,7 @@ impl<'a> Round<'a> {
         elapsed: Duration,
     ) -> Result<(), RoundError> {
         let (started, scanner, now_ms) = (Instant::now(), self.scanner, self.now_ms);
-        let is_any = !removals.is_empty();
+        let has_removals = !removals.is_empty();
         let removed = futures::stream::iter(removals)
             .map(|removal| scanner.remove(target, removal, now_ms))
             .buffer_unordered(CONCURRENT_REMOVALS_MAX)
@@ -190,7 +190,7 @@ impl<'a> Round<'a> {
         self.progress.removed += removed.await?;
         self.progress.rows += rows;
         scanner.gateway.counters().lifecycle_rows.fetch_add(rows, Ordering::Relaxed);
-        let removing = if is_any { started.elapsed() } else { Duration::ZERO };
+        let removing = if has_removals { started.elapsed() } else { Duration::ZERO };
         sleep((elapsed * PAGE_PAUSE_FACTOR + removing * REMOVAL_PAUSE_FACTOR).min(PAUSE_MAX)).await;
         Ok(())
     }

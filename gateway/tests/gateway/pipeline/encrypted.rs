@@ -146,7 +146,7 @@ async fn all_sizes_and_boundary_ranges_read_back() {
     let mut cluster = Cluster::start(14, 1).await;
     let gateway = cluster.gateway().await;
     let data_key = DataKey::random();
-    let around = |border: usize| [border - 1, border, border + 1];
+    let around = |boundary: usize| [boundary - 1, boundary, boundary + 1];
     let sizes = [[1, 2, 64 << 10], around(PLAIN_BYTES), around(2 * PLAIN_BYTES), around(STRIPE_BYTES)];
     let sizes: Vec<usize> = sizes.concat().into_iter().chain([(64 << 10) + 1, 25 * MIB]).collect();
     for bytes in &sizes {
@@ -162,11 +162,13 @@ async fn all_sizes_and_boundary_ranges_read_back() {
         for bytes in &sizes {
             let (key, body) = (bytes.to_string(), pattern(*bytes as u64, *bytes));
             assert_same(&gateway, &key, &data_key, &body).await;
-            let borders = [0, 1, PLAIN_BYTES, 2 * PLAIN_BYTES, STRIPE_BYTES, 2 * STRIPE_BYTES, *bytes];
-            for border in borders.into_iter().filter(|border| border <= bytes) {
-                for (first, end) in
-                    [(border.saturating_sub(1), border), (border, border + 1), (border / 2, border + 9)]
-                {
+            let boundaries = [0, 1, PLAIN_BYTES, 2 * PLAIN_BYTES, STRIPE_BYTES, 2 * STRIPE_BYTES, *bytes];
+            for boundary in boundaries.into_iter().filter(|boundary| boundary <= bytes) {
+                for (first, end) in [
+                    (boundary.saturating_sub(1), boundary),
+                    (boundary, boundary + 1),
+                    (boundary / 2, boundary + 9),
+                ] {
                     let (first, end) = (first.min(bytes - 1), end.clamp(first.min(bytes - 1) + 1, *bytes));
                     let requested = ReadRange::From(first as u64, Some(end as u64));
                     let found = read(&gateway, &key, Some(&data_key), requested).await.unwrap();
@@ -274,7 +276,7 @@ fn count_on_disk(cluster: &Cluster, text: &[u8]) -> usize {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_nodes_files_hold_no_plain_text() {
+async fn node_disks_hold_no_plaintext() {
     let cluster = Cluster::start(14, 1).await;
     let gateway = cluster.gateway().await;
     let (secret, known) = (b"nobody but the client knows this", b"whoever has the disk reads this!");

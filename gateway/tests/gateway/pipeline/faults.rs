@@ -50,10 +50,10 @@ async fn with_four_nodes_dead_everything_is_read_and_written_at_full_width() {
     assert!(started.elapsed() < Duration::from_secs(8), "{:?}", started.elapsed());
     assert!(gateway.counters().reconstructions.load(Ordering::Relaxed) > 0);
     let rows = cluster.stripes().await;
-    let whole = gateway.verify(&rows).await;
-    let new: Vec<_> = rows.iter().zip(&whole).filter(|(row, _)| !row.overrides.is_empty()).collect();
+    let intact = gateway.verify(&rows).await;
+    let new: Vec<_> = rows.iter().zip(&intact).filter(|(row, _)| !row.overrides.is_empty()).collect();
     assert_eq!(new.len(), 1 + 1 + 2);
-    assert!(new.iter().all(|(row, whole)| row.overrides.len() == 4 && **whole == 14), "{whole:?}");
+    assert!(new.iter().all(|(row, intact)| row.overrides.len() == 4 && **intact == 14), "{intact:?}");
     // A fifth one: what has a shard on it cannot all be read any more, and says so.
     cluster.stop_node(5).await;
     let rejected = read(&gateway, "object-1048576", ReadRange::All).await;
@@ -133,8 +133,8 @@ async fn node_dying_during_write_gets_a_substitute() {
     putting.await.unwrap().unwrap();
     assert_same(&gateway, "object", &pattern(1, 31 * MIB)).await;
     let rows = cluster.stripes().await;
-    let on_the_dead = rows.iter().any(|row| row.overrides.iter().any(|entry| entry.target == TargetId(4)));
-    assert!(!on_the_dead);
+    let on_dead_node = rows.iter().any(|row| row.overrides.iter().any(|entry| entry.target == TargetId(4)));
+    assert!(!on_dead_node);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -317,8 +317,8 @@ async fn failed_flush_does_not_count_as_durable() {
     let after: Vec<_> =
         rows.iter().filter(|row| row.overrides.iter().any(|entry| entry.target != TargetId(9))).collect();
     assert!(!after.is_empty(), "nothing was written elsewhere");
-    let whole = gateway.verify(&rows).await;
-    assert!(whole.iter().all(|whole| *whole >= 13), "{whole:?}");
+    let intact = gateway.verify(&rows).await;
+    assert!(intact.iter().all(|intact| *intact >= 13), "{intact:?}");
 }
 
 fn damage_four_disks(cluster: &Cluster) {
@@ -343,7 +343,7 @@ async fn damaged_shards_are_read_around_and_counted() {
     assert_same(&gateway, "object", &body).await;
     assert!(gateway.counters().bad_shards.load(Ordering::Relaxed) > 0);
     let rows = cluster.stripes().await;
-    assert!(gateway.verify(&rows).await.iter().all(|whole| *whole == 10));
+    assert!(gateway.verify(&rows).await.iter().all(|intact| *intact == 10));
 }
 
 /// The nodes do not verify what a gateway fetches, and repair it all the same.
@@ -355,29 +355,29 @@ async fn damage_found_by_reads_is_reported_and_repaired() {
     let body = pattern(1, 21 * MIB);
     put(&gateway, "object", body.clone()).await.unwrap();
     damage_four_disks(&cluster);
-    let known = || -> usize {
+    let damaged_count = || -> usize {
         let targets = cluster.nodes.iter().filter_map(|(id, node)| node.target(TargetId(*id)));
         targets.map(|target| target.damaged().len()).sum()
     };
     let eventually = async |what: &str, condition: &dyn Fn() -> bool| {
         let started = Instant::now();
         while !condition() {
-            assert!(started.elapsed() < Duration::from_secs(30), "{what}: {} known", known());
+            assert!(started.elapsed() < Duration::from_secs(30), "{what}: {} known", damaged_count());
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    assert_eq!(known(), 0);
+    assert_eq!(damaged_count(), 0);
     assert_same(&gateway, "object", &body).await;
-    let met = gateway.counters().bad_shards.load(Ordering::Relaxed);
-    assert!(met > 0);
-    eventually("every one is noticed", &|| known() as u64 == met).await;
+    let bad_shards = gateway.counters().bad_shards.load(Ordering::Relaxed);
+    assert!(bad_shards > 0);
+    eventually("every one is noticed", &|| damaged_count() as u64 == bad_shards).await;
     cluster.sync_nodes_to_map().await;
     let repairs: Vec<_> =
         cluster.nodes.values().map(|node| node.repair(gateway.metadata().clone())).collect();
-    eventually("all are rebuilt", &|| known() == 0).await;
+    eventually("all are rebuilt", &|| damaged_count() == 0).await;
     // Each is counted when it is stored.
     let rebuilt = || -> u64 { repairs.iter().map(|repair| repair.progress().shards_rebuilt).sum() };
-    eventually("each is counted", &|| rebuilt() >= met).await;
+    eventually("each is counted", &|| rebuilt() >= bad_shards).await;
     let reconstructions = gateway.counters().reconstructions.load(Ordering::Relaxed);
     assert_same(&gateway, "object", &body).await;
     assert_eq!(gateway.counters().reconstructions.load(Ordering::Relaxed), reconstructions);

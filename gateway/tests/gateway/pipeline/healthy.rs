@@ -53,8 +53,8 @@ async fn etag_is_md5_under_concurrency() {
         put.await.unwrap();
     }
     let hashed = gateway.counters().hash_bytes.load(Ordering::Relaxed);
-    let side_by_side = sizes.iter().filter(|bytes| **bytes > 256 << 10).sum::<usize>();
-    assert_eq!(hashed, 2 * side_by_side as u64);
+    let batched_bytes = sizes.iter().filter(|bytes| **bytes > 256 << 10).sum::<usize>();
+    assert_eq!(hashed, 2 * batched_bytes as u64);
     gateway.shutdown().await;
 }
 
@@ -339,10 +339,10 @@ async fn readers_that_pause_leave_memory_for_others_and_finish() {
     let before = fetched();
     let (reader, first) = &mut pausing[0];
     *first = [&first[..], &reader.next().await.unwrap().unwrap()].concat().into();
-    let conflict = fetched() - before;
+    let refetched = fetched() - before;
     assert!(
-        conflict > 0 && conflict < MIB as u64,
-        "{conflict} bytes for a client that may pause again at once"
+        refetched > 0 && refetched < MIB as u64,
+        "{refetched} bytes for a client that may pause again at once"
     );
     for (mut reader, first) in pausing {
         let mut received = vec![first];

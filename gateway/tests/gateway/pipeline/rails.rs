@@ -112,7 +112,7 @@ async fn assert_failover(failure: State) {
     assert_eq!(connections(), [7, 7]);
 
     let served = AtomicUsize::new(0);
-    let story = async {
+    let scenario = async {
         let wait_for_requests = async |count: usize| {
             let before = served.load(Ordering::Relaxed);
             eventually("requests are served", || served.load(Ordering::Relaxed) >= before + count).await;
@@ -126,7 +126,7 @@ async fn assert_failover(failure: State) {
         wait_for_requests(2).await;
     };
     tokio::select! {
-        () = story => {}
+        () = scenario => {}
         () = requests(&gateway, 1, &served) => {}
         () = requests(&gateway, 2, &served) => {}
     }

@@ -77,11 +77,11 @@ fn root_access() -> AccessRequest {
 /// Stores it in plain text, or encrypted by the cluster's key.
 async fn store(gateway: &Gateway, key: &ObjectKey, image: &[u8], is_encrypted: bool) {
     let encryption_request = is_encrypted.then_some(EncryptionRequest::S3);
-    let encrypting = WriteEncryption::new(gateway, &root_access(), encryption_request).await.unwrap();
+    let encryption = WriteEncryption::new(gateway, &root_access(), encryption_request).await.unwrap();
     let mut headers = Headers::default();
-    encrypting.add_to_headers(&mut headers);
+    encryption.add_to_headers(&mut headers);
     let to = Destination::Object { key: key.clone(), headers, precondition: Precondition::None };
-    encrypting.store(gateway, &Root, to, &mut Body::new(image.to_vec())).await.unwrap();
+    encryption.store(gateway, &Root, to, &mut Body::new(image.to_vec())).await.unwrap();
 }
 
 async fn delete(gateway: &Gateway, key: &ObjectKey) {

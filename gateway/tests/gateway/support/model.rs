@@ -212,12 +212,13 @@ impl Model {
                 state.check(bucket, key.as_str(), &conditions.object)?;
                 let at = (bucket, key.to_string());
                 let existing = state.objects.get(&at).map(|object| &object.manifest);
-                let is = |requested: Option<u64>, is: fn(&Manifest) -> u64| {
-                    requested
-                        .is_none_or(|requested| existing.is_none_or(|existing| is(existing) == requested))
+                let matches = |requested: Option<u64>, matches: fn(&Manifest) -> u64| {
+                    requested.is_none_or(|requested| {
+                        existing.is_none_or(|existing| matches(existing) == requested)
+                    })
                 };
-                if !is(conditions.size, |existing| existing.size)
-                    || !is(conditions.modified_s, |existing| existing.modified_ms / 1000)
+                if !matches(conditions.size, |existing| existing.size)
+                    || !matches(conditions.modified_s, |existing| existing.modified_ms / 1000)
                 {
                     return Err(OpError::PreconditionFailed);
                 }

@@ -177,10 +177,10 @@ async fn real_cluster_stores_rdma_uploads() {
         }));
         let free_before = gateway.free_bytes();
         round_trip_objects(address, ("root", "secret"), "bucket", &[1, 4 << 10, 1 << 20, 32 << 20]).await;
-        let counted =
+        let counter =
             |name: &str| gateway.counters().all().into_iter().find(|(known, _)| known == name).unwrap().1;
-        assert_eq!((counted("rdma_token_puts"), counted("rdma_token_gets")), (8, 12));
-        assert_eq!((counted("rdma_token_declined"), counted("rdma_token_failed")), (0, 0));
+        assert_eq!((counter("rdma_token_puts"), counter("rdma_token_gets")), (8, 12));
+        assert_eq!((counter("rdma_token_declined"), counter("rdma_token_failed")), (0, 0));
         assert!(gateway.free_bytes() >= free_before, "the pipelines' memory is back");
         let _ = stop.send(());
         running.await.unwrap();
@@ -390,13 +390,13 @@ async fn half_connected(world: &ModelServer, domain: &ForeignDomain) -> (Foreign
     let local = pair.local();
     let token = QueuePairToken::new(local.number, local.gid, local.port, local.lid);
     let call = Call::new("POST", "/.s3rdma-rc/connect", ALICE).header("content-length", "0");
-    let words = Connect { queue_pair: token, psn: Psn::new(local.psn) }.to_headers();
-    let call = words.iter().fold(call, |call, (name, value)| call.header(name, value));
+    let headers = Connect { queue_pair: token, psn: Psn::new(local.psn) }.to_headers();
+    let call = headers.iter().fold(call, |call, (name, value)| call.header(name, value));
     let response = ok(call, world).await;
-    let words: Vec<_> = ["x-amz-rdma-session", "x-amz-rdma-reply", "x-amz-rdma-psn"]
+    let headers: Vec<_> = ["x-amz-rdma-session", "x-amz-rdma-reply", "x-amz-rdma-psn"]
         .map(|name| (name, response.headers[name].to_str().unwrap().to_owned()))
         .into();
-    (pair, Connected::from_headers(&words[..]).unwrap())
+    (pair, Connected::from_headers(&headers[..]).unwrap())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -424,14 +424,14 @@ async fn no_data_moves_after_an_error_response() {
                 call.header(TOKEN, &token.to_string())
             };
             let (failing, address) = (call(path), world.address);
-            let answering = tokio::spawn(async move { failing.send(address).await });
+            let request_task = tokio::spawn(async move { failing.send(address).await });
             tokio::time::sleep(Duration::from_millis(300) * time_scale()).await;
-            assert!(!answering.is_finished(), "{method}: answered with transfers on their way");
+            assert!(!request_task.is_finished(), "{method}: answered with transfers on their way");
             let PairAddress { port, lid, .. } = pair.local();
             let (number, gid, psn) =
                 (gateway_end.queue_pair.number, gateway_end.queue_pair.gid, gateway_end.psn.get());
             pair.connect(PairAddress { number, gid, psn, port, lid }).await.unwrap();
-            assert!(answering.await.unwrap().status.is_server_error(), "{method}");
+            assert!(request_task.await.unwrap().status.is_server_error(), "{method}");
             match written {
                 Some(written) => {
                     assert!(written.end().unwrap()[..1 << 20] == bytes[..1 << 20], "all that was posted");
@@ -534,7 +534,7 @@ async fn write_grant_is_private_and_exactly_bounded() {
             let other = Prepared::prepare(&world, &client, "/photos/other", size).await;
             let ready = prepared.ready_call("0000c00c");
             let address = world.address;
-            let answering = tokio::spawn(async move { ready.send(address).await });
+            let request_task = tokio::spawn(async move { ready.send(address).await });
             tokio::time::sleep(Duration::from_millis(100) * time_scale()).await;
             let to = prepared.to;
             let written = match wrong {
@@ -551,7 +551,7 @@ async fn write_grant_is_private_and_exactly_bounded() {
             if is_access {
                 assert_eq!(written, Err(OperationError::RemoteAccess), "{wrong}");
             }
-            let response = answering.await.unwrap();
+            let response = request_task.await.unwrap();
             assert_eq!(outcome(&response), (500, "RDMATransferFailed".into(), None), "{wrong}");
             assert_eq!(read_over_http(&world, "/photos/k").await, None, "{wrong}");
             prepared.assert_cannot_write().await;
@@ -569,10 +569,10 @@ async fn write_grant_is_private_and_exactly_bounded() {
         // In order: written, stored, and closed.
         let prepared = Prepared::prepare(&world, &client, "/photos/k", size).await;
         let (ready, address) = (prepared.ready_call("0000c00c"), world.address);
-        let answering = tokio::spawn(async move { ready.send(address).await });
+        let request_task = tokio::spawn(async move { ready.send(address).await });
         tokio::time::sleep(Duration::from_millis(100) * time_scale()).await;
         prepared.write(size, prepared.to, Some(0xc00c)).await.unwrap();
-        let response = answering.await.unwrap();
+        let response = request_task.await.unwrap();
         assert_eq!(
             (response.status, &response.headers["x-amz-rdma-cookie"]),
             (StatusCode::OK, &"0000c00c".parse().unwrap())
@@ -598,10 +598,10 @@ async fn prepared_transfer_uses_bucket_encryption() {
         let client = client(world.address, ALICE, 4 << 20);
         let prepared = Prepared::prepare(&world, &client, "/photos/k", 8192).await;
         let (ready, address) = (prepared.ready_call("0000c00c"), world.address);
-        let answering = tokio::spawn(async move { ready.send(address).await });
+        let request_task = tokio::spawn(async move { ready.send(address).await });
         tokio::time::sleep(Duration::from_millis(100) * time_scale()).await;
         prepared.write(8192, prepared.to, Some(0xc00c)).await.unwrap();
-        assert_eq!(answering.await.unwrap().status, StatusCode::OK);
+        assert_eq!(request_task.await.unwrap().status, StatusCode::OK);
         let fetched = ok(Call::new("GET", "/photos/k", ALICE), &world).await;
         assert_eq!(fetched.headers["x-amz-server-side-encryption"], "AES256");
         assert_eq!(fetched.body.unwrap(), vec![7; 8192]);

@@ -41,7 +41,7 @@ impl Delta {
         let windows = old.chunks_exact(WINDOW_BYTES).enumerate();
         let offsets: HashMap<&[u8], usize> =
             windows.map(|(number, window)| (window, number * WINDOW_BYTES)).collect();
-        let (mut parts, mut fresh) = (Vec::new(), Vec::new());
+        let (mut parts, mut literal) = (Vec::new(), Vec::new());
         // Where the next bytes would be if nothing had moved.
         let (mut rest, mut expected) = (new, 0);
         while let Some((first, tail)) = rest.split_first() {
@@ -54,20 +54,20 @@ impl Delta {
             match offset {
                 Some(offset) => {
                     let bytes: usize = common_prefix_len(old, offset, rest);
-                    if !fresh.is_empty() {
-                        parts.push(DeltaOp::Insert(std::mem::take(&mut fresh)));
+                    if !literal.is_empty() {
+                        parts.push(DeltaOp::Insert(std::mem::take(&mut literal)));
                     }
                     parts.push(DeltaOp::Copy { first: offset as u32, bytes: bytes as u32 });
                     (rest, expected) = (rest.get(bytes..).unwrap_or_default(), offset + bytes);
                 }
                 None => {
-                    fresh.push(*first);
+                    literal.push(*first);
                     (rest, expected) = (tail, expected + 1);
                 }
             }
         }
-        if !fresh.is_empty() {
-            parts.push(DeltaOp::Insert(fresh));
+        if !literal.is_empty() {
+            parts.push(DeltaOp::Insert(literal));
         }
         Self { parts, digest: digest(new) }
     }

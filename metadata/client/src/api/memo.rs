@@ -19,17 +19,17 @@ impl Memo {
     /// Like [`Memo::get_or_init`], for a value that other memos may hold too.
     pub fn get_or_init_shared<T: Send + Sync + 'static>(&self, init: impl FnOnce() -> Arc<T>) -> Arc<T> {
         let id = TypeId::of::<T>();
-        let find = |made: &[(TypeId, Arc<dyn Any + Send + Sync>)]| {
-            let found = made.iter().find(|(known, _)| *known == id);
+        let find = |cached: &[(TypeId, Arc<dyn Any + Send + Sync>)]| {
+            let found = cached.iter().find(|(known, _)| *known == id);
             found.and_then(|(_, value)| Arc::clone(value).downcast::<T>().ok())
         };
         if let Some(found) = find(&self.0.read()) {
             return found;
         }
         let value = init();
-        let mut made = self.0.write();
-        find(&made).unwrap_or_else(|| {
-            made.push((id, value.clone()));
+        let mut cached = self.0.write();
+        find(&cached).unwrap_or_else(|| {
+            cached.push((id, value.clone()));
             value
         })
     }

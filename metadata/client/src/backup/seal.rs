@@ -167,8 +167,8 @@ mod tests {
 
     #[test]
     fn same_content_encrypts_differently_in_each_backup() {
-        let closed = || Sealer::new(&key(1), CLUSTER).seal(stripe(1), &[0; 64]).unwrap();
-        let (one, other) = (closed(), closed());
+        let sealed = || Sealer::new(&key(1), CLUSTER).seal(stripe(1), &[0; 64]).unwrap();
+        let (one, other) = (sealed(), sealed());
         assert!(
             one[HEADER_BYTES..]
                 .chunks(8)

@@ -149,12 +149,8 @@ impl Metadata {
         // Another one each time: that one may be damaged.
         let first = rand::random_range(0..connections.len().max(1));
         let (mut reason, mut is_known) = ("no replica responded".to_owned(), true);
-        for by_leader in [false, true] {
-            let request = ExportRequest::BeginAt(ExportOptions {
-                min_applied: reached,
-                since,
-                allow_leader: by_leader,
-            });
+        for allow_leader in [false, true] {
+            let request = ExportRequest::BeginAt(ExportOptions { min_applied: reached, since, allow_leader });
             for connection in connections.iter().cycle().skip(first).take(connections.len()) {
                 match start_export(connection, group, request).await {
                     Ok((_, ExportStarted::CHANGES_UNKNOWN)) => is_known = false,

@@ -31,10 +31,10 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(30);
 pub(super) async fn run(shared: Weak<Shared>) {
     // Handles do not all ask the same replica.
     let mut next: usize = rand::random_range(0..1024);
-    let mut pauses = Backoff::new(POLL_BACKOFF.0, POLL_BACKOFF.1);
+    let mut backoff = Backoff::new(POLL_BACKOFF.0, POLL_BACKOFF.1);
     // Processes that were started together do not read together.
     let read_every: Duration = REFRESH_INTERVAL / 2 + jitter(REFRESH_INTERVAL / 2, rand::random());
-    let mut read = Instant::now();
+    let mut last_read = Instant::now();
     // Also for who runs for a moment only.
     if let Some(shared) = shared.upgrade() {
         Metadata { shared }.discover_replicas().await;
@@ -62,18 +62,18 @@ pub(super) async fn run(shared: Weak<Shared>) {
             Some((epoch, config)) => refresh(&metadata, known, epoch, config).await,
             None => false,
         };
-        if read.elapsed() >= read_every.scaled() && metadata.refresh_map().await.is_ok() {
-            read = Instant::now();
+        if last_read.elapsed() >= read_every.scaled() && metadata.refresh_map().await.is_ok() {
+            last_read = Instant::now();
         }
         let nodes = metadata.map().nodes.len() as u32;
         drop(metadata);
-        let rest: Duration = if refreshed {
-            pauses.reset();
+        let delay: Duration = if refreshed {
+            backoff.reset();
             jitter(JITTER_PER_NODE.saturating_mul(nodes).min(JITTER_MAX), rand::random())
         } else {
-            pauses.next_delay(rand::random())
+            backoff.next_delay(rand::random())
         };
-        tokio::time::sleep(rest).await;
+        tokio::time::sleep(delay).await;
     }
 }
 

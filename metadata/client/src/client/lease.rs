@@ -219,8 +219,8 @@ impl Shared {
         if self.state.lock().ended {
             return;
         }
-        let lives = self.metadata.cluster_query(ClusterQuery::LeaseAlive { lease: self.id }).await;
-        if lives == Ok(ClusterResponse::LeaseAlive(false)) {
+        let response = self.metadata.cluster_query(ClusterQuery::LeaseAlive { lease: self.id }).await;
+        if response == Ok(ClusterResponse::LeaseAlive(false)) {
             self.state.lock().ended = true;
         }
     }
@@ -313,25 +313,25 @@ impl Shared {
         let mut state = self.state.lock();
         let (commands_below, stripes_below) = (state.commands.watermark(), state.stripes.watermark());
         let first_read = state.reads.watermark();
-        let track = state.group(group);
-        let is_held = first_read < track.first_read;
-        let floor = if is_held { 0 } else { track.read_floor() };
-        track.highest_seen = track.highest_seen.max(applied);
+        let group_state = state.group(group);
+        let is_held = first_read < group_state.first_read;
+        let floor = if is_held { 0 } else { group_state.read_floor() };
+        group_state.highest_seen = group_state.highest_seen.max(applied);
         let watermark = Watermark {
             commands_below,
             stripes_below,
-            reads_below: floor.min(track.previous_floor).max(track.published.reads_below),
+            reads_below: floor.min(group_state.previous_floor).max(group_state.published.reads_below),
         };
-        track.previous_floor = floor;
-        let known = track.published;
+        group_state.previous_floor = floor;
+        let known = group_state.published;
         let risen = watermark.reads_below - known.reads_below;
-        let worth = match reason {
+        let is_worthwhile = match reason {
             PublishReason::Release => true,
             PublishReason::NewDecisions => watermark != known,
             PublishReason::BlocksRelease => risen > 0,
             PublishReason::Idle => risen >= IDLE_ENTRIES,
         };
-        worth.then_some(watermark)
+        is_worthwhile.then_some(watermark)
     }
 
     /// Returns how long the group needed for it.

@@ -75,9 +75,9 @@ impl Metadata {
         let links = self.shared.router.all();
         // What is asked with anything at all is answered with this behind the status.
         let requests = links.iter().map(|link| async move {
-            let fetch_status: Option<(ReplicaStatus, Vec<(MetaGroupId, Duration)>)> =
+            let response: Option<(ReplicaStatus, Vec<(MetaGroupId, Duration)>)> =
                 query_replica(link, Kind::Status, 0, &true, STATUS_TIMEOUT.scaled()).await;
-            fetch_status
+            response
         });
         // One that has several addresses tells it several times.
         let mut waits = BTreeMap::new();
@@ -192,8 +192,8 @@ impl Metadata {
         let status = self.status().await?;
         let unknown =
             || MetadataError::Unavailable(format!("no replica reported the voters of group {group}"));
-        let now = &status.group(group).ok_or_else(unknown)?.voters;
-        Ok(now.iter().copied().filter(|voter| Some(*voter) != removed).chain(added).collect())
+        let voters = &status.group(group).ok_or_else(unknown)?.voters;
+        Ok(voters.iter().copied().filter(|voter| Some(*voter) != removed).chain(added).collect())
     }
 
     /// Has a group take in a replica whose store was lost, under its new id, in its own place. May be repeated.
@@ -216,8 +216,11 @@ impl Metadata {
         group: MetaGroupId,
         request: &MembersRequest,
     ) -> Result<(), MetadataError> {
-        let late = MetadataError::OutcomeUnknown;
-        self.shared.router.request(Kind::Members, group, request, CATCH_UP_TIMEOUT.scaled(), late).await
+        let timeout_error = MetadataError::OutcomeUnknown;
+        self.shared
+            .router
+            .request(Kind::Members, group, request, CATCH_UP_TIMEOUT.scaled(), timeout_error)
+            .await
     }
 }
 

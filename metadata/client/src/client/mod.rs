@@ -249,9 +249,12 @@ impl Metadata {
             return Err(MetadataError::Level { needed: Level(2), level });
         }
         let timeout_error = MetadataError::Unavailable("timed out waiting for a response".to_owned());
-        let within = self.shared.router.deadline().min(HEARTBEAT_DEADLINE.scaled());
+        let time_limit = self.shared.router.deadline().min(HEARTBEAT_DEADLINE.scaled());
         let heartbeat = AtLevel(level, &heartbeat);
-        self.shared.router.request(Kind::Heartbeat, MetaGroupId(0), &heartbeat, within, timeout_error).await
+        self.shared
+            .router
+            .request(Kind::Heartbeat, MetaGroupId(0), &heartbeat, time_limit, timeout_error)
+            .await
     }
 
     /// Takes a lease, and ends the earlier ones of the same `holder`: a name that a gateway keeps over its restarts and shares

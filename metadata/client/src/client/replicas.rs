@@ -35,12 +35,12 @@ impl Metadata {
     /// Remembers the addresses of all members that a replica tells, so that they are found also when all that are configured have moved away.
     pub(super) async fn discover_from(&self, link: &Link) {
         let Ok(pipe) = link.connection().await else { return };
-        let within = STATUS_TIMEOUT.scaled();
+        let time_limit = STATUS_TIMEOUT.scaled();
         let reported: Option<VersionedMembers> = if pipe.max_level < MEMBERSHIP_LOG_ID_LEVEL {
-            let members = query_replica(link, Kind::Members, 0, &MembersRequest::List, within).await;
+            let members = query_replica(link, Kind::Members, 0, &MembersRequest::List, time_limit).await;
             members.map(|members| VersionedMembers { since: (0, 0), members })
         } else {
-            query_replica(link, Kind::Members, 0, &MembersRequest::ListVersioned, within).await
+            query_replica(link, Kind::Members, 0, &MembersRequest::ListVersioned, time_limit).await
         };
         let Some(VersionedMembers { since, members }) = reported else { return };
         let addresses = members.into_iter().filter_map(|(id, address)| Some((id, address.parse().ok()?)));

@@ -107,16 +107,16 @@ impl Router {
         timeout_error: MetadataError,
     ) -> Result<T, MetadataError> {
         let deadline = Instant::now() + timeout;
-        let (mut lost, mut pauses, mut reason) =
+        let (mut lost, mut backoff, mut reason) =
             (false, Backoff::new(BACKOFF_RANGE.0, BACKOFF_RANGE.1), String::new());
-        let changes_something = timeout_error == MetadataError::OutcomeUnknown;
+        let is_command = timeout_error == MetadataError::OutcomeUnknown;
         let (mut at, mut turn) = (self.leader(group), 0);
-        if is_planted(Bug::FollowerRead) && !changes_something {
+        if is_planted(Bug::FollowerRead) && !is_command {
             at = rand::random_range(0..self.replicas());
         }
         let first = at;
         // Replicas that were of no help in this round: a hint that names one of them is not followed.
-        let mut useless = Vec::new();
+        let mut failed_replicas = Vec::new();
         let mut wrong_peers = 0;
         loop {
             let remaining = deadline.saturating_duration_since(Instant::now());
@@ -127,28 +127,28 @@ impl Router {
                 Ok(Attempt::Response(frame)) => {
                     self.set_leader(group, at);
                     // A command that was answered happened, whatever the answer says.
-                    return frame.decode_extensible().ok_or(if changes_something {
+                    return frame.decode_extensible().ok_or(if is_command {
                         timeout_error
                     } else {
                         super::invalid_response()
                     });
                 }
                 // A refusal speaks of its own attempt only, not of one that was lost before.
-                Err(error) => return Err(if lost && changes_something { timeout_error } else { error }),
+                Err(error) => return Err(if lost && is_command { timeout_error } else { error }),
                 Ok(Attempt::Redirect(hint, text)) => {
-                    useless.push(at);
+                    failed_replicas.push(at);
                     reason = text;
-                    if let Some(leader) = hint.filter(|leader| !useless.contains(leader)) {
+                    if let Some(leader) = hint.filter(|leader| !failed_replicas.contains(leader)) {
                         at = leader;
                         continue;
                     }
                 }
                 Ok(Attempt::OutcomeUnknown) => {
-                    useless.push(at);
+                    failed_replicas.push(at);
                     lost = true;
                 }
                 Ok(Attempt::WrongPeer(text)) => {
-                    useless.push(at);
+                    failed_replicas.push(at);
                     wrong_peers += 1;
                     reason = text;
                 }
@@ -161,8 +161,8 @@ impl Router {
                     return Err(MetadataError::ClusterMismatch(reason));
                 }
                 wrong_peers = 0;
-                useless.clear();
-                tokio::time::sleep(pauses.next_delay(rand::random()).min(remaining)).await;
+                failed_replicas.clear();
+                tokio::time::sleep(backoff.next_delay(rand::random()).min(remaining)).await;
             }
         }
     }

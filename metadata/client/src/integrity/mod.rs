@@ -29,10 +29,10 @@ const CONTENTS_BYTES_MAX: u64 = 1 << 20;
 /// list names do not matter: a power cut leaves them half written, and fjall removes them. Blocks.
 pub fn check_tables(database: &Path) -> io::Result<()> {
     for keyspace in entries(&database.join("keyspaces"))? {
-        let parse_table_ids = check_list(&keyspace)?;
+        let table_ids = check_list(&keyspace)?;
         let is_listed = |table: &&PathBuf| {
             let number = table.file_name().and_then(|name| name.to_str()?.parse().ok());
-            number.is_some_and(|number| parse_table_ids.contains(&number))
+            number.is_some_and(|number| table_ids.contains(&number))
         };
         let tables = entries(&keyspace.join("tables"))?;
         tables.iter().filter(is_listed).try_for_each(|table| check_contents(table))?;
@@ -59,8 +59,8 @@ fn check_list(keyspace: &Path) -> io::Result<BTreeSet<u64>> {
     let Some((checksum, [0])) = checksum.split_first_chunk() else { return Err(damaged(keyspace)) };
     let list = keyspace.join(format!("v{}", u64::from_le_bytes(*number)));
     let bytes = fs::read(&list)?;
-    let is_whole = xxh3_128(&bytes) == u128::from_le_bytes(*checksum);
-    is_whole.then(|| parse_table_ids(&bytes)).flatten().ok_or_else(|| damaged(&list))
+    let is_intact = xxh3_128(&bytes) == u128::from_le_bytes(*checksum);
+    is_intact.then(|| parse_table_ids(&bytes)).flatten().ok_or_else(|| damaged(&list))
 }
 
 /// The numbers of the tables in a list.

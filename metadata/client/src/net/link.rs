@@ -185,8 +185,8 @@ impl Link {
         let Identity { key, hello, encryption } = &self.identity;
         let ours =
             hello.with_encryption(EncryptionOffer::for_stream(&stream, *encryption).map_err(unreachable)?);
-        let proved = handshake::initiate_session(&mut stream, key, &ours.to_bytes()).await;
-        let session = proved.map_err(|error| match error.is_retryable() {
+        let handshake_result = handshake::initiate_session(&mut stream, key, &ours.to_bytes()).await;
+        let session = handshake_result.map_err(|error| match error.is_retryable() {
             true => LinkError::Unreachable(self.address.clone(), error.to_string()),
             false => wrong_peer(error.to_string()),
         })?;
@@ -406,8 +406,8 @@ mod tests {
     #[tokio::test]
     async fn wrong_key_causes_increasing_backoff() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let (address, request) = (listener.local_addr().unwrap(), Arc::<AtomicUsize>::default());
-        let count = Arc::clone(&request);
+        let (address, attempts) = (listener.local_addr().unwrap(), Arc::<AtomicUsize>::default());
+        let count = Arc::clone(&attempts);
         tokio::spawn(async move {
             let hello = Hello::new(ClusterId([3; 16]), Role::Replica { id: 1, incarnation: 1 });
             while let Ok((mut stream, _)) = listener.accept().await {
@@ -425,7 +425,7 @@ mod tests {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
         // At 0, 100, 300, 700 and 1,500 ms, or later.
-        assert!((1..=5).contains(&request.load(Ordering::Relaxed)), "{request:?}");
+        assert!((1..=5).contains(&attempts.load(Ordering::Relaxed)), "{attempts:?}");
     }
 
     #[test]

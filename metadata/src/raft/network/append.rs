@@ -159,12 +159,12 @@ impl Client {
         timeout: Duration,
     ) -> Result<AppendEntriesResponse<u64>, CallError> {
         let (peer, group, requested) = (Arc::clone(self.connections()?), self.shared.group, last_of(&rpc));
-        let late = TimeoutLogger::new(peer.link.address(), timeout);
+        let timeout_logger = TimeoutLogger::new(peer.link.address(), timeout);
         self.in_flight.take_if(|in_flight| !in_flight.is_prefix_of(&rpc));
         let in_flight = self.in_flight.get_or_insert_with(|| InFlight::start(peer, group, rpc, timeout));
         let (last, joined) = (in_flight.last, in_flight.task.join_next().await);
         self.in_flight = None;
-        drop(late);
+        drop(timeout_logger);
         let frame = joined.and_then(Result::ok).unwrap_or(Err(LinkError::ConnectionLost))?;
         Ok(match response(&frame)? {
             AppendEntriesResponse::Success if last < requested => AppendEntriesResponse::PartialSuccess(last),

@@ -86,7 +86,7 @@ impl Client {
         let link = self.link()?;
         // Whoever cannot be reached takes nobody's turn.
         link.connection().await.map_err(CallError::from)?;
-        let _turn = self.acquire_permit(link, vote).await?;
+        let _permit = self.acquire_permit(link, vote).await?;
         // A replica that installs a snapshot answers no heartbeats of that group, and the common connection is given up for it, again and again.
         let connection = &*link.dedicated_connection().await.map_err(CallError::from)?;
         let last = snapshot.meta.last_log_id;
@@ -115,9 +115,9 @@ impl Client {
 
     /// Waits until few enough others are brought up to date. openraft sends the peer no heartbeats meanwhile: it would stand for election.
     async fn acquire_permit(&self, link: &Link, vote: Vote) -> Result<SemaphorePermit<'_>, TransferError> {
-        let mut space = pin!(self.shared.links.transfers.permits.acquire());
+        let mut acquire = pin!(self.shared.links.transfers.permits.acquire());
         loop {
-            match timeout(HEARTBEAT_INTERVAL.scaled(), &mut space).await {
+            match timeout(HEARTBEAT_INTERVAL.scaled(), &mut acquire).await {
                 Ok(permit) => return Ok(permit.map_err(io::Error::other)?),
                 Err(_) => {
                     let connection = link.connection().await.map_err(CallError::from)?;
@@ -231,9 +231,9 @@ impl Client {
         snapshot: Snapshot<TypeConfig>,
     ) -> Result<TableCopy, TransferError> {
         let Snapshot { meta, snapshot } = snapshot;
-        let begin_copy = SnapshotBegin { vote, meta: meta.clone() };
+        let request = SnapshotBegin { vote, meta: meta.clone() };
         let session =
-            self.call_on(connection, STEP_TIMEOUT.scaled(), Kind::SnapshotBegin, encode(&begin_copy)).await?;
+            self.call_on(connection, STEP_TIMEOUT.scaled(), Kind::SnapshotBegin, encode(&request)).await?;
         let copy = TableCopy {
             vote,
             meta,

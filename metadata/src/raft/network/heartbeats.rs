@@ -230,7 +230,8 @@ impl GroupLiveness {
         let links =
             others.filter_map(|(id, replica)| Some((*id, self.network.links.link(*id, replica).ok()?)));
         let links: Peers = links.collect();
-        let is_older = |link: &Link| link.connected().is_some_and(|pipe| pipe.max_level < GROUP_HEARTBEATS);
+        let is_older =
+            |link: &Link| link.connected().is_some_and(|connection| connection.max_level < GROUP_HEARTBEATS);
         (!links.iter().any(|(_, link)| is_older(link))).then_some(links)
     }
 
@@ -260,13 +261,12 @@ fn has_majority(membership: &Membership<u64, Replica>, is_present: impl Fn(&u64)
 impl PeerLinks {
     /// Takes the heartbeats of another process.
     pub(crate) fn on_heartbeats(&self, from: u64, heartbeats: &[GroupHeartbeat]) -> FallbackGroups {
-        let needs = heartbeats.iter().filter_map(|heartbeat| {
-            let last_heard =
-                self.liveness(heartbeat.group).map(|liveness| liveness.on_heartbeat(from, heartbeat));
-            let is_content = last_heard == Some(HeartbeatReply::UpToDate);
-            (!is_content).then_some((heartbeat.group, last_heard == Some(HeartbeatReply::Behind)))
+        let fallbacks = heartbeats.iter().filter_map(|heartbeat| {
+            let reply = self.liveness(heartbeat.group).map(|liveness| liveness.on_heartbeat(from, heartbeat));
+            let is_up_to_date = reply == Some(HeartbeatReply::UpToDate);
+            (!is_up_to_date).then_some((heartbeat.group, reply == Some(HeartbeatReply::Behind)))
         });
-        needs.collect()
+        fallbacks.collect()
     }
 
     fn liveness(&self, group: u16) -> Option<Arc<GroupLiveness>> {
@@ -275,10 +275,10 @@ impl PeerLinks {
 
     /// What is to be sent, by peer and address: not all groups may have heard yet where a member is.
     fn heartbeats(&self) -> BTreeMap<(u64, HostPort), (Arc<Link>, Vec<GroupHeartbeat>)> {
-        let pulses: Vec<Arc<GroupLiveness>> =
+        let groups: Vec<Arc<GroupLiveness>> =
             self.liveness.0.lock().values().filter_map(Weak::upgrade).collect();
         let mut messages = BTreeMap::new();
-        for (heartbeat, peers) in pulses.iter().filter_map(|liveness| liveness.next_heartbeat()) {
+        for (heartbeat, peers) in groups.iter().filter_map(|liveness| liveness.next_heartbeat()) {
             for (peer, link) in peers {
                 let to = (peer, link.address().clone());
                 messages.entry(to).or_insert_with(|| (link, Vec::new())).1.push(heartbeat);
@@ -288,24 +288,24 @@ impl PeerLinks {
     }
 
     async fn send(&self, peer: u64, link: &Link, heartbeats: &[GroupHeartbeat], timeout: Duration) {
-        let pipe = match link.connection().await {
-            Ok(pipe) if pipe.max_level >= GROUP_HEARTBEATS => pipe,
+        let connection = match link.connection().await {
+            Ok(connection) if connection.max_level >= GROUP_HEARTBEATS => connection,
             Ok(_) => return,
             Err(error) => return error.log(Instant::now()),
         };
         let sent = Instant::now();
-        let late = TimeoutLogger::new(link.address(), timeout);
+        let timeout_logger = TimeoutLogger::new(link.address(), timeout);
         let response =
-            pipe.request_with_timeout(timeout, Kind::GroupHeartbeats, 0, encode(&heartbeats)).await;
-        drop(late);
-        let Some(needy) = response.ok().as_ref().and_then(fallback_groups) else { return };
+            connection.request_with_timeout(timeout, Kind::GroupHeartbeats, 0, encode(&heartbeats)).await;
+        drop(timeout_logger);
+        let Some(fallbacks) = response.ok().as_ref().and_then(fallback_groups) else { return };
         for heartbeat in heartbeats {
             let Some(liveness) = self.liveness(heartbeat.group) else { continue };
-            let need = needy.get(&heartbeat.group);
-            if need.is_none_or(|follows| *follows) {
+            let fallback = fallbacks.get(&heartbeat.group);
+            if fallback.is_none_or(|follows| *follows) {
                 liveness.record_ack(peer, heartbeat.vote, sent);
             }
-            if need.is_some() {
+            if fallback.is_some() {
                 let _ = liveness.raft.trigger().heartbeat().await;
             }
         }

@@ -86,9 +86,11 @@ pub(in crate::raft) async fn survey(raft: Raft, network: Arc<GroupNetwork>, id: 
 async fn last_log_of(network: &GroupNetwork, id: u64, replica: &Replica, timeout: Duration) -> Option<LogId> {
     let probes = async {
         let link = network.links.link(id, replica).ok()?;
-        let (pipe, request) = (link.connection().await.ok()?, VoteRequest::new(Vote::default(), None));
-        let frame =
-            pipe.request_with_timeout(timeout, Kind::Vote, network.group, encode(&request)).await.ok()?;
+        let (connection, request) = (link.connection().await.ok()?, VoteRequest::new(Vote::default(), None));
+        let frame = connection
+            .request_with_timeout(timeout, Kind::Vote, network.group, encode(&request))
+            .await
+            .ok()?;
         response::<VoteResponse<u64>>(&frame).ok()?.last_log_id
     };
     tokio::time::timeout(timeout, probes).await.ok()?

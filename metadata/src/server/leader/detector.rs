@@ -112,8 +112,8 @@ fn node_commands(
         let last_serving = last.and_then(|heartbeats| heartbeats.last_serving);
         let (silence, absence) =
             (observations.since(last.map(|heartbeats| heartbeats.at)), observations.since(last_serving));
-        let judges_disks = last.is_some_and(|heartbeats| !heartbeats.offline_disks.is_empty());
-        let hangs = |out: Duration| !judges_disks && absence > out * OPENING_FACTOR;
+        let reports_disks = last.is_some_and(|heartbeats| !heartbeats.offline_disks.is_empty());
+        let hangs = |out: Duration| !reports_disks && absence > out * OPENING_FACTOR;
         let is_overdue = limits.out.is_some_and(|out| silence > out || hangs(out));
         let down = if last.is_some() { limits.down } else { limits.down * UNHEARD_FACTOR };
         let state = match known.state {
@@ -152,8 +152,8 @@ fn expire_leases(
 ) -> Vec<ClusterCommand> {
     holders.retain(|lease, _| leases.iter().any(|(known, _)| known == lease));
     let is_expired = |lease: &LeaseId| {
-        let heartbeats = *holders.entry(*lease).or_insert(now);
-        timeout.is_some_and(|timeout| now.saturating_duration_since(heartbeats) > timeout)
+        let last_seen = *holders.entry(*lease).or_insert(now);
+        timeout.is_some_and(|timeout| now.saturating_duration_since(last_seen) > timeout)
     };
     let leases = leases.iter().map(|(lease, _)| *lease);
     leases.filter(is_expired).map(|lease| ClusterCommand::EndLease { lease }).collect()
@@ -173,13 +173,13 @@ fn enough_shards_remain(map: &ClusterMap, heartbeats: &BTreeMap<NodeId, LastHear
 /// with the last one, though the map may still call it up.
 fn serving_targets(map: &ClusterMap, heartbeats: &BTreeMap<NodeId, LastHeartbeat>) -> HashSet<TargetId> {
     let reported = heartbeats.values().flat_map(|heartbeats| &heartbeats.targets);
-    let out: HashSet<TargetId> =
+    let unhealthy: HashSet<TargetId> =
         reported.filter(|target| !target.healthy).map(|target| target.target).collect();
     let is_available =
         |(id, node): &(&NodeId, &Node)| node.state == NodeState::Up && heartbeats.contains_key(id);
     let nodes: HashSet<NodeId> = map.nodes.iter().filter(is_available).map(|(id, _)| *id).collect();
     let is_served = |(id, target): &(&TargetId, &Target)| {
-        target.state.is_in_service() && nodes.contains(&target.node) && !out.contains(id)
+        target.state.is_in_service() && nodes.contains(&target.node) && !unhealthy.contains(id)
     };
     map.targets.iter().filter(is_served).map(|(id, _)| *id).collect()
 }
@@ -218,24 +218,24 @@ mod tests {
 
         fn heartbeat(&mut self, node: u32, poisoned: &[u32]) {
             let poisoned = poisoned.iter().map(|id| TargetId(*id)).collect();
-            let (repair, collect) = (RepairProgress::default(), GcProgress::default());
+            let (repair, gc) = (RepairProgress::default(), GcProgress::default());
             let scrub = ScrubProgress::default();
-            let (at, serving_targets, targets, offline_disks) =
+            let (at, last_serving, targets, offline_disks) =
                 (self.now, Some(self.now), Vec::new(), Vec::new());
             let clock = None;
-            let heartbeats = LastHeartbeat {
+            let heartbeat = LastHeartbeat {
                 at,
-                last_serving: serving_targets,
+                last_serving,
                 poisoned,
                 repair,
-                gc: collect,
+                gc,
                 scrub,
                 targets,
                 offline_disks,
                 metrics: Vec::new(),
                 clock,
             };
-            self.heartbeats.insert(NodeId(node), heartbeats);
+            self.heartbeats.insert(NodeId(node), heartbeat);
         }
 
         /// So many seconds pass, in which a node opens its targets, and says so of each or not.

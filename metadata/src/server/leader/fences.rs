@@ -47,8 +47,8 @@ async fn drive(core: Arc<Core>, metadata: Metadata, group: MetaGroupId) {
     let mut applied = core.cluster_group().machine.applied();
     loop {
         applied.mark_unchanged();
-        let carried = core.is_leader(0) && propagate(&core, &metadata, group).await;
-        if !carried {
+        let made_progress = core.is_leader(0) && propagate(&core, &metadata, group).await;
+        if !made_progress {
             let _ = tokio::time::timeout(RETRY_INTERVAL, applied.changed()).await;
         }
     }

@@ -43,7 +43,7 @@ impl JointConsensus {
 /// Takes the second step, unless somebody is changing the voters just now: that change begins with what it finds. Whether it was taken.
 async fn complete(core: Arc<Core>, group: MetaGroupId) -> bool {
     let guard = core.membership_locks.get(usize::from(group.0)).map(Mutex::try_lock);
-    let (Some(group), Some(Ok(_turn))) = (core.group(group.0), guard) else { return false };
+    let (Some(group), Some(Ok(_guard))) = (core.group(group.0), guard) else { return false };
     let Some((_, voters)) = joint_config(&group) else { return false };
     tracing::warn!(group = %group.id, ?voters, "completing an interrupted membership change");
     group.raft.change_membership(voters, false).await.is_ok()
@@ -121,15 +121,15 @@ mod tests {
         drop(guard);
 
         let completed = async {
-            let mut watches = [JointConsensus::default(), JointConsensus::default()];
+            let mut monitors = [JointConsensus::default(), JointConsensus::default()];
             let voters = || {
                 let metrics = left.core.cluster_group().raft.metrics();
                 metrics.borrow().membership_config.membership().get_joint_config().clone()
             };
             while voters() != [BTreeSet::from([left.core.id])] {
-                for (server, halfway) in [removed, left].into_iter().zip(&mut watches) {
-                    halfway.poll(&server.core, Instant::now());
-                    halfway.poll(&server.core, Instant::now() + 2 * SECOND_STEP_TIMEOUT.scaled());
+                for (server, monitor) in [removed, left].into_iter().zip(&mut monitors) {
+                    monitor.poll(&server.core, Instant::now());
+                    monitor.poll(&server.core, Instant::now() + 2 * SECOND_STEP_TIMEOUT.scaled());
                 }
                 sleep(POLL_INTERVAL).await;
             }

@@ -105,10 +105,9 @@ fn majority_time(
     max_age: Duration,
 ) -> Option<u64> {
     let clock = |node: &NodeId| {
-        let (showed_ms, at) =
-            heartbeats.get(node)?.clock.filter(|(showed_ms, _)| *showed_ms >= EARLIEST_MS)?;
+        let (clock_ms, at) = heartbeats.get(node)?.clock.filter(|(clock_ms, _)| *clock_ms >= EARLIEST_MS)?;
         let age = now.saturating_duration_since(at);
-        (age <= max_age).then(|| showed_ms.saturating_add(age.as_millis() as u64))
+        (age <= max_age).then(|| clock_ms.saturating_add(age.as_millis() as u64))
     };
     let members = map.nodes.iter().filter(|(_, node)| node.state != NodeState::Out);
     let mut clocks: Vec<Option<u64>> = members.map(|(node, _)| clock(node)).collect();
@@ -133,9 +132,9 @@ impl TimeTracker {
             Some((known_ms, _)) if time_ms <= known_ms => {}
             Some((known_ms, since)) => {
                 // Who catches up with a log sees the time go far faster.
-                let watched = now.saturating_duration_since(since) + 2 * POLL_INTERVAL.scaled();
+                let elapsed = now.saturating_duration_since(since) + 2 * POLL_INTERVAL.scaled();
                 // Who has watched it once goes on: one step that was heard of late, and the next in time, are no jump.
-                self.is_fresh |= time_ms - known_ms <= max_advance_ms(watched);
+                self.is_fresh |= time_ms - known_ms <= max_advance_ms(elapsed);
                 self.known = Some((time_ms, now));
             }
             None => self.known = Some((time_ms, now)),

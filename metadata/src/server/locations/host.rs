@@ -38,9 +38,9 @@ async fn start_incoming_groups(core: &Core, factory: &GroupFactory) {
         let Some(view) = core.cluster.local_view().ok().filter(|_| !requested.is_empty()) else { continue };
         for group in requested.into_iter().filter(|group| view.overview.index_groups.contains(group)) {
             if let Err(reason) = start_group(core, factory, &view, group).await
-                && let Some(left_out) = log_limiter.admit(&reason.to_string(), Instant::now())
+                && let Some(suppressed) = log_limiter.admit(&reason.to_string(), Instant::now())
             {
-                tracing::warn!(%group, why = reason.to_string(), left_out, "failed to start a metadata group on this replica; will retry");
+                tracing::warn!(%group, why = reason.to_string(), left_out = suppressed, "failed to start a metadata group on this replica; will retry");
             }
         }
     }
@@ -93,7 +93,7 @@ async fn start_group(
     if core.is_created_by_split(view, group) {
         return Ok(());
     }
-    let Some(_turn) = core.groups.lock_for_start(group.0).await else { return Ok(()) };
+    let Some(_guard) = core.groups.lock_for_start(group.0).await else { return Ok(()) };
     let started = factory.start_empty(group).await?;
     tracing::info!(%group, "started receiving a metadata group on this replica");
     core.groups.add(started);

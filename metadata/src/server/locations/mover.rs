@@ -17,7 +17,7 @@ use tenfour_metadata_client::api::{ClusterCommand, ClusterEnvelope};
 use tenfour_metadata_client::client::{GroupStatus, Metadata, MetadataConfig, MetadataError};
 use tenfour_types::{HostPort, LogLimiter, MetaGroupId, Scaled};
 
-const LOOK_EVERY: Duration = Duration::from_millis(300);
+const MOVER_POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// Where groups are is asked so often, while none moves.
 const LOCATION_SYNC_INTERVAL: Duration = Duration::from_secs(10);
 /// The leader of a group answers within this, or is asked again.
@@ -35,7 +35,7 @@ pub(in crate::server) async fn run(core: Arc<Core>) {
     let (mut last_sync, mut idle_since, mut log_limiter) = (None, Instant::now(), LogLimiter::default());
     let mut stalled = StalledMoves::default();
     loop {
-        tokio::time::sleep(LOOK_EVERY.scaled()).await;
+        tokio::time::sleep(MOVER_POLL_INTERVAL.scaled()).await;
         let Ok(view) = core.cluster.local_view() else { continue };
         let Some(locations) = view.locations.as_ref().filter(|_| core.is_leader(0)) else {
             (last_sync, idle_since, stalled) = (None, Instant::now(), StalledMoves::default());
@@ -103,15 +103,15 @@ async fn take_step(
             }
             // A large group takes long to learn.
             tokio::select! {
-                taught = metadata.add_learner_to_group(group, to, address) => taught?,
+                added = metadata.add_learner_to_group(group, to, address) => added?,
                 () = wait_for_change(core, current) => return Ok(()),
             }
             // Whatever became of the group meanwhile: this change is made to the members that were looked at, or not at all.
-            let now = metadata.members_of(group).await?.filter(|now| now.learners.contains(&to));
-            if let Some(now) = now.filter(|now| plan::step(now, current) == Step::Join)
+            let latest = metadata.members_of(group).await?.filter(|latest| latest.learners.contains(&to));
+            if let Some(latest) = latest.filter(|latest| plan::step(latest, current) == Step::Join)
                 && is_current(core, current)
             {
-                metadata.change_voters_at(group, now.since, Some(to), from).await?;
+                metadata.change_voters_at(group, latest.since, Some(to), from).await?;
             }
         }
         Step::RollBack => metadata.change_voters_at(group, members.since, None, to).await?,
@@ -139,7 +139,7 @@ fn is_current(core: &Core, current: &GroupMove) -> bool {
 
 async fn wait_for_change(core: &Core, current: &GroupMove) {
     while is_current(core, current) {
-        tokio::time::sleep(LOOK_EVERY.scaled()).await;
+        tokio::time::sleep(MOVER_POLL_INTERVAL.scaled()).await;
     }
 }
 

@@ -18,10 +18,10 @@ pub(super) enum Step {
 
 /// By who the members of the group are now, whatever was done before.
 pub(super) fn step(members: &Members, current: &GroupMove) -> Step {
-    let GroupMove { from, to, is_cancelled: is_given_up, .. } = current;
+    let GroupMove { from, to, is_cancelled, .. } = current;
     let can_continue = members.voters.contains(from) && !members.voters.contains(to);
     match (can_continue, members.learners.contains(to)) {
-        (true, _) if !is_given_up => Step::Join,
+        (true, _) if !is_cancelled => Step::Join,
         // The old one may have left for another reason.
         (_, true) => Step::RollBack,
         _ => Step::Finish,
@@ -34,8 +34,9 @@ pub(super) fn next_move(
     groups: &BTreeMap<MetaGroupId, Location>,
     hosts: &BTreeSet<u64>,
 ) -> Option<(MetaGroupId, u64, u64)> {
-    let has = |host: u64| groups.values().filter(|location| location.replicas.contains(&host)).count();
-    let mut by_load: Vec<(usize, u64)> = hosts.iter().map(|host| (has(*host), *host)).collect();
+    let group_count =
+        |host: u64| groups.values().filter(|location| location.replicas.contains(&host)).count();
+    let mut by_load: Vec<(usize, u64)> = hosts.iter().map(|host| (group_count(*host), *host)).collect();
     by_load.sort_unstable();
     for (target_load, to) in &by_load {
         for (source_load, from) in
@@ -189,8 +190,10 @@ mod tests {
                 moves += 1;
                 assert!(moves <= 3 * usize::from(count), "it never ends");
             }
-            let has = |host: &u64| groups.values().filter(|group| group.replicas.contains(host)).count();
-            let (min, max) = (hosts.iter().map(has).min().unwrap(), hosts.iter().map(has).max().unwrap());
+            let group_count =
+                |host: &u64| groups.values().filter(|group| group.replicas.contains(host)).count();
+            let (min, max) =
+                (hosts.iter().map(group_count).min().unwrap(), hosts.iter().map(group_count).max().unwrap());
             assert!(max <= min + 1, "{count} groups on {} hosts: {min} to {max}", hosts.len());
             assert!(groups.values().all(|group| group.replicas.len() == 3));
         }

@@ -108,8 +108,8 @@ mod tests {
             );
         }
         // Without a leader of the group nobody knows of the new replica.
-        let nobody = Err(MetadataError::Unavailable("the group has no leader".to_owned()));
-        assert!(!stalled.should_abort(&move_to(4), &nobody, start + 4000 * MINUTE));
+        let no_leader = Err(MetadataError::Unavailable("the group has no leader".to_owned()));
+        assert!(!stalled.should_abort(&move_to(4), &no_leader, start + 4000 * MINUTE));
         assert!(!stalled.should_abort(&move_to(4), &rejected(), start + 4001 * MINUTE));
         assert!(!stalled.should_abort(&move_to(5), &rejected(), start + 4020 * MINUTE), "another move");
     }

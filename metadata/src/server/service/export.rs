@@ -131,14 +131,14 @@ async fn begin_at(request: Request, options: ExportOptions) {
 /// Says what was frozen, and gives it away piece by piece.
 async fn stream_export(request: Request, (mut stream, applied, fence): (SnapshotStream, u64, u64)) {
     let core = Arc::clone(&request.core);
-    let (sender, mut options) = mpsc::channel(1);
+    let (sender, mut requests) = mpsc::channel(1);
     let export = rand::random_range(1..=u64::MAX);
     let Some(_registration) = Registration::register(&core, export, sender) else {
         return request.fail(&RequestError::Busy);
     };
     request.respond(&ExportStarted { export, applied, fence });
     drop(request);
-    while let Ok(Some(next)) = tokio::time::timeout(IDLE_TIMEOUT.scaled(), options.recv()).await {
+    while let Ok(Some(next)) = tokio::time::timeout(IDLE_TIMEOUT.scaled(), requests.recv()).await {
         match stream.next_chunk().await {
             Ok(Some(chunk)) => next.respond(&&chunk[..]),
             Ok(None) => return next.respond(&&[0u8; 0][..]),
@@ -200,7 +200,7 @@ mod tests {
         let started = Instant::now();
         // One of which nothing was read yet, and one that is under way.
         for reads in [false, true] {
-            let initiated: ExportStarted = loop {
+            let export: ExportStarted = loop {
                 let response = send_request(&connection, ExportRequest::Begin).await;
                 if response.kind == Kind::Done {
                     break response.decode().unwrap();
@@ -210,7 +210,7 @@ mod tests {
             };
             if reads {
                 assert_eq!(
-                    send_request(&connection, ExportRequest::Next(initiated.export)).await.kind,
+                    send_request(&connection, ExportRequest::Next(export.export)).await.kind,
                     Kind::Done
                 );
             }
@@ -219,8 +219,8 @@ mod tests {
         // Without a word.
         drop(connection);
         let tables = server.core.group(1).unwrap().machine.tables();
-        let is_viewed = || matches!(&*tables, Tables::Index(store) if store.has_readers());
-        while !server.core.exports.0.lock().is_empty() || is_viewed() {
+        let has_readers = || matches!(&*tables, Tables::Index(store) if store.has_readers());
+        while !server.core.exports.0.lock().is_empty() || has_readers() {
             assert!(started.elapsed() < TIMEOUT, "it goes on");
             tokio::time::sleep(POLL_INTERVAL).await;
         }

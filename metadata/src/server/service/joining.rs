@@ -92,6 +92,6 @@ async fn join_payload(core: &Core, token: u64, request: Vec<u8>) -> Result<Vec<u
     // This replica may not have heard yet that the token was revoked.
     let config = metadata.refresh_config().await?;
     let joiner = JoinRequest { token, request, config };
-    let given = tokio::task::spawn_blocking(move || handler(&joiner));
-    given.await?.map_err(GrantError::Denied)
+    let payload = tokio::task::spawn_blocking(move || handler(&joiner));
+    payload.await?.map_err(GrantError::Denied)
 }

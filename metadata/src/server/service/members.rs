@@ -84,9 +84,8 @@ pub(in crate::server) async fn change(incoming: &Request) {
     if !is_leader(group) {
         return incoming.fail(&not_leader());
     }
-    let carried_out =
-        tokio::time::timeout(CHANGE_TIMEOUT.scaled(), apply_change(&incoming.core, group, request));
-    match carried_out.await.unwrap_or(Err(RequestError::OutcomeUnknown)) {
+    let result = tokio::time::timeout(CHANGE_TIMEOUT.scaled(), apply_change(&incoming.core, group, request));
+    match result.await.unwrap_or(Err(RequestError::OutcomeUnknown)) {
         Ok(()) => incoming.respond(&()),
         Err(RequestError::Rejected(_)) if !is_leader(group) => incoming.fail(&not_leader()),
         Err(failure) => incoming.fail(&failure),
@@ -104,7 +103,7 @@ pub(in crate::server) async fn confirm(incoming: &Request) {
 
 /// The members by the word of a majority, unless they change just now; an error where this replica does not lead.
 async fn confirmed_members(group: &Group) -> Result<Option<Members>, ()> {
-    let incoming = async {
+    let confirmation = async {
         group.raft.ensure_linearizable().await.map_err(drop)?;
         // The core itself says it. Its metrics may lag behind what it has sent, and whoever hears that it is no member forgets what it has taken.
         let known = group.raft.with_raft_state(|state| {
@@ -114,7 +113,8 @@ async fn confirmed_members(group: &Group) -> Result<Option<Members>, ()> {
         });
         known.await.map_err(drop)
     };
-    let Some(known) = tokio::time::timeout(CONFIRM_TIMEOUT.scaled(), incoming).await.map_err(drop)?? else {
+    let Some(known) = tokio::time::timeout(CONFIRM_TIMEOUT.scaled(), confirmation).await.map_err(drop)??
+    else {
         return Ok(None);
     };
     let membership = known.membership();
@@ -125,7 +125,7 @@ async fn confirmed_members(group: &Group) -> Result<Option<Members>, ()> {
 }
 
 async fn apply_change(core: &Core, group: &Group, request: MembersRequest) -> Result<(), RequestError> {
-    let voters_after_change = match request {
+    let result = match request {
         MembersRequest::AddLearner { id, address } => {
             let learner = new_member(core, group, id, &address.into()).await?;
             add_learner(group, id, learner).await
@@ -139,7 +139,7 @@ async fn apply_change(core: &Core, group: &Group, request: MembersRequest) -> Re
             change_voters(core, group, added, removed.into_iter().collect()).await
         }
         MembersRequest::ChangeVotersIfUnchanged { since: index, added, removed } => {
-            let _turn = lock_membership(core, group).await;
+            let _guard = lock_membership(core, group).await;
             match membership_log_id(group) {
                 (_, now) if now == index => replace_voters(group, added, BTreeSet::from([removed])).await,
                 _ => Ok(()),
@@ -151,7 +151,7 @@ async fn apply_change(core: &Core, group: &Group, request: MembersRequest) -> Re
         },
         MembersRequest::List | MembersRequest::ListVersioned => Ok(()),
     };
-    voters_after_change.map_err(|error| match error {
+    result.map_err(|error| match error {
         RaftError::APIError(ClientWriteError::ForwardToLeader(forward)) => {
             let address = forward.leader_node.map(|node| node.address).unwrap_or_default();
             RequestError::NotLeader(forward.leader_id.map(|id| (id, address)))
@@ -188,7 +188,7 @@ async fn retry_while_change_pending<T, F: Future<Output = Result<T, ChangeError>
             ))) if is_leader(group) && Instant::now() < deadline => {
                 tokio::time::sleep(PENDING_CHANGE_POLL_INTERVAL.scaled()).await;
             }
-            voters_after_change => return voters_after_change.map(drop),
+            result => return result.map(drop),
         }
     }
 }
@@ -202,7 +202,7 @@ async fn change_members(
 }
 
 async fn set_voters(core: &Core, group: &Group, voters: BTreeSet<u64>) -> Result<(), ChangeError> {
-    let _turn = lock_membership(core, group).await;
+    let _guard = lock_membership(core, group).await;
     change_members(group, voters).await?;
     let learners = group.raft.metrics().borrow().membership_config.membership().learner_ids().collect();
     remove_learners(group, learners).await
@@ -214,7 +214,7 @@ async fn change_voters(
     added: Option<u64>,
     removed: BTreeSet<u64>,
 ) -> Result<(), ChangeError> {
-    let _turn = lock_membership(core, group).await;
+    let _guard = lock_membership(core, group).await;
     replace_voters(group, added, removed).await
 }
 
@@ -260,9 +260,9 @@ async fn apply_replacement(
         return Ok(());
     }
     let voters = voters_of(group);
-    let has_voted = |lost: &u64| voters.iter().any(|voters| voters.contains(lost));
+    let is_voter = |lost: &u64| voters.iter().any(|voters| voters.contains(lost));
     // A host of groups that only learned group 0 goes on to do so; after a restoration all become voters that come.
-    if !replacement.lost.is_empty() && !replacement.lost.iter().any(has_voted) && has_locations(core) {
+    if !replacement.lost.is_empty() && !replacement.lost.iter().any(is_voter) && has_locations(core) {
         return remove_learners(group, replacement.lost).await;
     }
     change_voters(core, group, Some(id), replacement.lost).await
@@ -336,9 +336,9 @@ impl From<MemberError> for RequestError {
 /// else, and that one also when the member that it was has left them: a replica that was taken out goes on to ask for as long as it runs.
 async fn find_replacement(core: &Core, group: &Group, id: u64) -> Result<Option<Replacement>, MemberError> {
     let responses = greet_members(core, group, id).await;
-    let follows = group.id != MetaGroupId(0);
+    let is_index_group = group.id != MetaGroupId(0);
     let known = core.member(id).map(|known| known.incarnation);
-    if follows && known.is_none() {
+    if is_index_group && known.is_none() {
         return Err(MemberError::NotInClusterGroup { id, seen_by: core.id });
     }
     let is_known = |response: &GreetedPeer| known.is_none_or(|known| known == response.incarnation);
@@ -347,12 +347,12 @@ async fn find_replacement(core: &Core, group: &Group, id: u64) -> Result<Option<
         let itself = responses.iter().find(|(member, _, response)| *member == id && is_known(response));
         return if elsewhere().next().is_some() {
             Err(MemberError::IdInUse(id))
-        } else if (follows && has_locations(core))
+        } else if (is_index_group && has_locations(core))
             || voters_of(group).iter().any(|voters| voters.contains(&id))
         {
             // Where groups need not be on all replicas, the one that was lost had not this one.
             Ok(None)
-        } else if let Some((_, replica, _)) = itself.filter(|_| follows) {
+        } else if let Some((_, replica, _)) = itself.filter(|_| is_index_group) {
             Ok(Some(Replacement { replica: replica.clone(), lost: BTreeSet::new() }))
         } else {
             Err(MemberError::UnknownAddress(id))
@@ -375,11 +375,11 @@ async fn greet_members(core: &Core, group: &Group, id: u64) -> Vec<(u64, Replica
     let mut members: BTreeMap<u64, Replica> = members.collect();
     members.extend(core.member(id).map(|itself| (id, itself)));
     members.remove(&core.id);
-    let incoming = members.into_iter().map(|(member, known)| async move {
+    let greetings = members.into_iter().map(|(member, known)| async move {
         let response = greeting::greet(&core.identity, &known.address.parse().ok()?).await.ok()?;
         (response.id == id).then_some((member, known, response))
     });
-    join_all(incoming).await.into_iter().flatten().collect()
+    join_all(greetings).await.into_iter().flatten().collect()
 }
 
 async fn greet(core: &Core, id: u64, address: &HostPort) -> Result<Replica, MemberError> {

@@ -66,10 +66,10 @@ pub(super) async fn listen(core: Arc<Core>, listener: TcpListener) {
                 let log_limiter = Arc::clone(&log_limiter);
                 connections.spawn(async move {
                     if let Err(reason) = serve(&core, stream, peer, &permits).await
-                        && let Some(left_out) =
+                        && let Some(suppressed) =
                             log_limiter.lock().admit(&format!("{}: {reason}", from.ip()), Instant::now())
                     {
-                        tracing::info!(%from, why = reason.to_string(), left_out, "connection closed");
+                        tracing::info!(%from, why = reason.to_string(), left_out = suppressed, "connection closed");
                     }
                 });
             }
@@ -235,8 +235,8 @@ impl Connection {
     fn group_heartbeats(&self, peer: u64, frame: &Frame) {
         match frame.decode::<Vec<GroupHeartbeat>>() {
             Some(heartbeats) => {
-                let needy = self.core.links.on_heartbeats(peer, &heartbeats);
-                self.outbox.enqueue(|out| Frame::write(out, frame.id, Kind::Done, frame.group, &needy));
+                let groups = self.core.links.on_heartbeats(peer, &heartbeats);
+                self.outbox.enqueue(|out| Frame::write(out, frame.id, Kind::Done, frame.group, &groups));
                 self.outbox.schedule_flush();
             }
             None => self.reject(frame.id, frame.group, "failed to decode the group heartbeats"),
@@ -352,7 +352,7 @@ fn reset_heartbeat(core: &Core, node: Option<NodeId>) {
         && core.is_leader(0)
     {
         let (now, mut last_heartbeat) = (Instant::now(), core.cluster.heartbeats.lock());
-        let fresh = || LastHeartbeat {
+        let initial = || LastHeartbeat {
             at: now,
             last_serving: None,
             poisoned: Vec::new(),
@@ -364,7 +364,7 @@ fn reset_heartbeat(core: &Core, node: Option<NodeId>) {
             metrics: Vec::new(),
             clock: None,
         };
-        let last_heartbeat = last_heartbeat.entry(node).or_insert_with(fresh);
+        let last_heartbeat = last_heartbeat.entry(node).or_insert_with(initial);
         (last_heartbeat.at, last_heartbeat.last_serving) = (now, Some(now));
     }
 }

@@ -92,9 +92,9 @@ impl IncomingSnapshots {
             let is_expired = |incoming: &mut IncomingSnapshot| {
                 now.duration_since(incoming.last_activity) > IDLE_TIMEOUT.scaled()
             };
-            if let Some(left) = slot.take_if(is_expired) {
+            if let Some(expired) = slot.take_if(is_expired) {
                 // To remove a large file takes a while.
-                tokio::task::spawn_blocking(move || drop(left));
+                tokio::task::spawn_blocking(move || drop(expired));
             }
         }
     }
@@ -286,20 +286,21 @@ mod tests {
         timeout(TIMEOUT, confirmed()).await.unwrap();
         let mut held = Vec::new();
         for group in &groups {
-            let ((free, freed), (begin, initiated)) = (std::sync::mpsc::channel::<()>(), oneshot::channel());
+            let ((unblock, unblocked), (begin, blocked)) =
+                (std::sync::mpsc::channel::<()>(), oneshot::channel());
             group.raft.external_request(move |_| {
                 let _ = begin.send(());
-                let _ = tokio::task::block_in_place(|| freed.recv());
+                let _ = tokio::task::block_in_place(|| unblocked.recv());
             });
-            initiated.await.unwrap();
-            held.push(free);
+            blocked.await.unwrap();
+            held.push(unblock);
         }
         let leader = timeout(TIMEOUT, confirmed()).await.unwrap();
 
         let (vote, another) = (leader.raft.server_metrics().borrow().vote, Vote::new(100, 9));
         let newest = Some(LogId::new(CommittedLeaderId::new(99, 9), 1000));
-        for (group, free) in groups.iter().zip(&held).filter(|(group, _)| !Arc::ptr_eq(group, &leader)) {
-            free.send(()).unwrap();
+        for (group, unblock) in groups.iter().zip(&held).filter(|(group, _)| !Arc::ptr_eq(group, &leader)) {
+            unblock.send(()).unwrap();
             let voted = async {
                 while group.follows(vote) {
                     group.raft.vote(VoteRequest::new(another, newest)).await.unwrap();

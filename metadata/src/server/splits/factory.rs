@@ -85,8 +85,8 @@ impl GroupFactory {
     /// Begins a group that learns everything from the other replicas. Who has no members never stands for election.
     pub(in crate::server) async fn start_empty(&self, group: MetaGroupId) -> Result<Group, BootstrapError> {
         let (database, dir) = (Arc::clone(&self.database), self.dir.clone());
-        let empty = move |place: PathBuf| {
-            remove_dir(&place)?;
+        let empty = move |path: PathBuf| {
+            remove_dir(&path)?;
             Tables::open(group.0, &database, &dir)
         };
         let (machine, _) = self.open(group, empty).await?;
@@ -106,19 +106,19 @@ impl GroupFactory {
         group: MetaGroupId,
         since: u64,
     ) -> Result<(), BootstrapError> {
-        let (leaves, has_left) =
+        let (pending, cleaned_up) =
             (Departure { since, is_cleaned_up: false }, Departure { since, is_cleaned_up: true });
-        self.writer.leave(group.0, leaves).await?;
+        self.writer.leave(group.0, pending).await?;
         let dir = tables_dir(&self.dir, group.0);
         let removed = tokio::task::spawn_blocking(move || remove_dir(&dir)).await;
         removed??;
-        Ok(self.writer.leave(group.0, has_left).await?)
+        Ok(self.writer.leave(group.0, cleaned_up).await?)
     }
 
     /// As of which index the replica was no member of a group that it has left.
     pub(in crate::server) fn left_at(&self, group: MetaGroupId) -> Result<u64, BootstrapError> {
         let kept = self.database.load_departed(group.0)?;
-        Ok(kept.departure.map_or(0, |left| left.since))
+        Ok(kept.departure.map_or(0, |departure| departure.since))
     }
 
     async fn open(

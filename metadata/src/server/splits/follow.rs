@@ -48,10 +48,10 @@ pub(in crate::server) async fn run(core: Arc<Core>, factory: Arc<GroupFactory>) 
         follower.update_log_pin();
         let Err(error) = done else { continue };
         let reason = error.to_string();
-        if let Some(left_out) = log_limiter.admit(&reason, Instant::now()) {
+        if let Some(suppressed) = log_limiter.admit(&reason, Instant::now()) {
             tracing::warn!(
                 why = reason,
-                left_out,
+                left_out = suppressed,
                 "failed to advance the split of a metadata group; will retry"
             );
         }
@@ -140,7 +140,7 @@ impl SplitFollower {
     /// Begins a group that half of another one's keys belong to by now.
     async fn start_child(&mut self, view: &ClusterView, child: MetaGroupId) -> Result<(), SplitError> {
         let core = Arc::clone(&self.core);
-        let Some(_turn) = core.groups.lock_for_start(child.0).await else { return Ok(()) };
+        let Some(_guard) = core.groups.lock_for_start(child.0).await else { return Ok(()) };
         // One of the founding that this replica was not told of is learned whole.
         let parent = view.config.grouping.parents.get(&child).copied();
         match parent {
@@ -204,9 +204,9 @@ impl SplitFollower {
         };
         self.is_cleaned_up = false;
         self.resume_copy(parent, child).await?;
-        let is_counted_on = split.copied.contains(&core.id);
+        let is_reported = split.copied.contains(&core.id);
         let has_space = self.factory.database.free_disk_bytes().unwrap_or(u64::MAX) > FREE_BYTES_MIN;
-        if is_counted_on && (self.copy.is_none() || !has_space) {
+        if is_reported && (self.copy.is_none() || !has_space) {
             return self.report_copy(child, false).await;
         }
         if self.copy.is_none() {
@@ -226,7 +226,7 @@ impl SplitFollower {
             self.copy = copied?;
         }
         match self.replay().await {
-            Ok(Some(Progress::CaughtUp)) if !is_counted_on && has_space => {
+            Ok(Some(Progress::CaughtUp)) if !is_reported && has_space => {
                 self.checkpoint().await?;
                 self.report_copy(child, true).await
             }
@@ -246,7 +246,7 @@ impl SplitFollower {
 
     /// Removes what is left of a copy that nobody has open, unless its group runs here, or is about to.
     async fn remove(&self, child: MetaGroupId) -> Result<(), SplitError> {
-        let Some(_turn) = self.core.groups.lock_for_start(child.0).await else { return Ok(()) };
+        let Some(_guard) = self.core.groups.lock_for_start(child.0).await else { return Ok(()) };
         let dir = tables_dir(&self.factory.dir, child.0);
         run_blocking(move || Ok(remove_dir(&dir)?)).await
     }
@@ -254,8 +254,8 @@ impl SplitFollower {
     /// Says whether this replica has its copy, and a durable one.
     async fn report_copy(&self, child: MetaGroupId, has_copy: bool) -> Result<(), SplitError> {
         let command = ClusterCommand::GroupCopied { group: child, replica: self.core.id, has_copy };
-        let log_limiter = self.metadata.cluster_with_id(None, command).await?;
-        Ok(log_limiter.map(drop)?)
+        let reply = self.metadata.cluster_with_id(None, command).await?;
+        Ok(reply.map(drop)?)
     }
 
     /// Removes what is left of copies with which no group begins here any more.

@@ -92,13 +92,13 @@ async fn advance_split(
             if is_counted == Some(false) && core.is_leader(parent.0) {
                 return commit(core, parent, IndexCommand::CountLeaving { limit: BATCH_ROWS }).await;
             }
-            let is_whole =
+            let is_backfilled =
                 |table: &dyn Table| Ok(is_usage_counted(table)? && is_stripe_index_complete(table)?);
             let voters = voters_of(core, parent);
             // The new group is as safe as this one from its first moment on.
             let all_have_copies = !voters.is_empty() && voters.is_subset(&split.copied);
             let is_due = may_divide && is_counted == Some(true) && all_have_copies;
-            if is_due && check_table(core, parent, is_whole).await == Some(true) {
+            if is_due && check_table(core, parent, is_backfilled).await == Some(true) {
                 tracing::info!(%parent, %child, "dividing the keys of a metadata group");
                 commit_cluster_command(metadata, ClusterCommand::DivideGroup { group: child, voters }).await;
             }
@@ -177,8 +177,8 @@ async fn split_largest(core: &Core, metadata: &Metadata, view: &ClusterView) {
     }
     let mut largest = None;
     for group in &view.overview.index_groups {
-        let leader_since = core.group(group.0).filter(|_| core.is_leader(group.0));
-        let Some(machine) = leader_since.map(|group| group.machine.clone()) else { continue };
+        let led_group = core.group(group.0).filter(|_| core.is_leader(group.0));
+        let Some(machine) = led_group.map(|group| group.machine.clone()) else { continue };
         let counted = tokio::task::spawn_blocking(move || machine.read(|table, _| object_count(table)));
         let Ok(Ok(count)) = counted.await else { return };
         largest = largest.max(Some((count, *group)));

@@ -63,9 +63,8 @@ pub(super) fn pinned_log_index(core: &Core, group: &Group, free_disk_bytes: u64)
     }
     let view = core.cluster.local_view().ok()?;
     let split = view.splits.current.as_ref().filter(|split| split.parent == group.id)?;
-    let is_counted_on = split.phase != SplitPhase::Copying || split.copied.contains(&core.id);
-    let is_needed =
-        core.group(split.child.0).is_none() && (is_counted_on || free_disk_bytes > FREE_BYTES_MIN);
+    let is_relied_on = split.phase != SplitPhase::Copying || split.copied.contains(&core.id);
+    let is_needed = core.group(split.child.0).is_none() && (is_relied_on || free_disk_bytes > FREE_BYTES_MIN);
     if is_needed { core.split_log_pin.pinned_after(split.parent, split.child) } else { None }
 }
 

@@ -30,10 +30,10 @@ pub(in crate::server) async fn run(
     core: &Arc<Core>,
     config: &MetadataServerConfig,
     is_bootstrapped: bool,
-    history: EmptyStorePolicy,
+    policy: EmptyStorePolicy,
     tasks: &mut JoinSet<()>,
 ) -> Result<(), StartError> {
-    if history == EmptyStorePolicy::Replacement {
+    if policy == EmptyStorePolicy::Replacement {
         return Ok(());
     }
     if is_bootstrapped {
@@ -45,13 +45,13 @@ pub(in crate::server) async fn run(
         return Ok(());
     }
     if bootstrap_marker::has_marker(config) {
-        let settled = bootstrap_marker::resolve_empty_store(core, config, history).await?;
+        let outcome = bootstrap_marker::resolve_empty_store(core, config, policy).await?;
         // Another cluster of that id, which this replica was to begin, is refused below.
-        if settled == EmptyStoreOutcome::Member || !config.bootstrap {
+        if outcome == EmptyStoreOutcome::Member || !config.bootstrap {
             return Ok(());
         }
     } else if !config.bootstrap {
-        return check_for_lost_store(core, history, tasks).await;
+        return check_for_lost_store(core, policy, tasks).await;
     }
     let plan = gather_peers(core, config).await?;
     bootstrap_marker::require_root_user(config)?;

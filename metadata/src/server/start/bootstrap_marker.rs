@@ -37,14 +37,14 @@ pub(in crate::server) async fn write_when_bootstrapped(core: Arc<Core>, config: 
 }
 
 fn write_markers(paths: &[PathBuf], cluster: ClusterId) {
-    let is_left = |path: &PathBuf| {
+    let try_write = |path: &PathBuf| {
         let exists = fs::read_to_string(path).is_ok_and(|text| text == marker_text(cluster));
         let result = if exists { Ok(()) } else { write(path, cluster) };
         result
             .inspect_err(|error| tracing::debug!(place = %path.display(), %error, "failed to write a bootstrap marker"))
             .is_ok()
     };
-    let result = paths.iter().filter(|path| is_left(path)).count();
+    let result = paths.iter().filter(|path| try_write(path)).count();
     if result == 0 && !paths.is_empty() {
         tracing::warn!(
             places = ?paths,
@@ -72,24 +72,24 @@ pub(in crate::server) enum EmptyStoreOutcome {
 pub(in crate::server) async fn resolve_empty_store(
     core: &Core,
     config: &MetadataServerConfig,
-    history: EmptyStorePolicy,
+    policy: EmptyStorePolicy,
 ) -> Result<EmptyStoreOutcome, StartError> {
-    let (dir, notes) = (config.dir.display(), markers(config));
+    let (dir, marker_paths) = (config.dir.display(), markers(config));
     let warn = async {
         loop {
             tracing::warn!(
-                folder = %dir, ?notes,
+                folder = %dir, notes = ?marker_paths,
                 "this replica's store is empty, but the cluster was already bootstrapped: check that its disk is mounted. Querying the other replicas"
             );
             tokio::time::sleep(REPEAT_INTERVAL).await;
         }
     };
-    let known = tokio::select! {
-        known = query_peers(core, history, PEERS_TIMEOUT.scaled()) => known,
+    let verdict = tokio::select! {
+        verdict = query_peers(core, policy, PEERS_TIMEOUT.scaled()) => verdict,
         () = wait_until_member(core) => PeerVerdict::SameIncarnation,
         () = warn => PeerVerdict::NoCluster,
     };
-    match known {
+    match verdict {
         PeerVerdict::OtherIncarnation => Err(StartError::LostStore { id: core.id }),
         PeerVerdict::SameIncarnation => Ok(EmptyStoreOutcome::Member),
         PeerVerdict::NotMember => {
@@ -106,7 +106,7 @@ pub(in crate::server) async fn resolve_empty_store(
             if is_bootstrapped_again {
                 Ok(EmptyStoreOutcome::Member)
             } else {
-                Err(StartError::AlreadyBootstrapped { markers: notes })
+                Err(StartError::AlreadyBootstrapped { markers: marker_paths })
             }
         }
     }

@@ -8,7 +8,7 @@ use crate::raft::tables_dir;
 use crate::raft_types::SnapshotStream;
 use crate::server::start::error::DAMAGED_TABLES_HELP;
 use crate::server::start::rejoin::describe_missing_quorum;
-use crate::server::{Core, LOOK_EVERY, MetadataServerConfig};
+use crate::server::{Core, MONITOR_INTERVAL, MetadataServerConfig};
 use crate::table::{FjallStore, TableError};
 use bytes::Bytes;
 use std::fmt::Display;
@@ -38,7 +38,7 @@ pub(in crate::server) async fn run(core: Arc<Core>) {
         pause(RESTART_DELAY_MAX).await;
     }
     loop {
-        tokio::time::sleep(LOOK_EVERY.scaled()).await;
+        tokio::time::sleep(MONITOR_INTERVAL.scaled()).await;
         let Some((group, reason)) = first_damaged_group(&core) else { continue };
         let missing = match peers_client(core.hello.cluster, &core.identity.key, core.other_peers.clone()) {
             Some(peers) => peers.status().await.map_or_else(
@@ -55,8 +55,8 @@ pub(in crate::server) async fn run(core: Arc<Core>) {
                 "the tables of metadata group {group} are damaged ({reason}); the replica will fetch them from the others when it restarts"
             ));
         };
-        if let Some(left_out) = log_limiter.admit(&missing, Instant::now()) {
-            tracing::error!(%group, why = reason, missing, left_out, "this replica's tables are damaged: some objects cannot be read. {DAMAGED_TABLES_HELP}");
+        if let Some(suppressed) = log_limiter.admit(&missing, Instant::now()) {
+            tracing::error!(%group, why = reason, missing, left_out = suppressed, "this replica's tables are damaged: some objects cannot be read. {DAMAGED_TABLES_HELP}");
         }
         pause(POLL_INTERVAL_MAX).await;
     }
@@ -115,10 +115,10 @@ async fn install(config: &MetadataServerConfig, mut export: Export) -> Result<()
         FjallStore::replace(&dir, &mut *SnapshotStream::from_chunks(chunks).into_reader()?)
     });
     while let Some(chunk) = export.next().await.transpose() {
-        let is_lost = chunk.is_err();
+        let has_failed = chunk.is_err();
         let chunk = chunk.map(Bytes::from).map_err(|error| io::Error::other(error.to_string()));
         // Who installs them says why it takes no more.
-        if sender.send(chunk).await.is_err() || is_lost {
+        if sender.send(chunk).await.is_err() || has_failed {
             break;
         }
     }
@@ -161,7 +161,7 @@ mod tests {
             assert!(read.is_err(), "{read:?}");
             assert!(super::first_damaged_group(&server.core).is_some());
             // It goes on with what can be read, until it has to write to the table.
-            let ended = timeout(3 * super::LOOK_EVERY, server.fatal()).await;
+            let ended = timeout(3 * super::MONITOR_INTERVAL, server.fatal()).await;
             let reason =
                 ended.unwrap_or_else(|_| super::explain_failure(&server.core, "it ended".to_owned()));
             assert!(reason.contains("metadata group mg1") && reason.contains("restore-metadata"), "{reason}");

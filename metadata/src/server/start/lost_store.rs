@@ -25,23 +25,23 @@ pub(super) enum EmptyStorePolicy {
 /// replica's incarnation anyway; asking goes on until one peer has answered.
 pub(super) async fn check_for_lost_store(
     core: &Arc<Core>,
-    history: EmptyStorePolicy,
+    policy: EmptyStorePolicy,
     tasks: &mut JoinSet<()>,
 ) -> Result<(), StartError> {
-    match was_store_lost(core, history).await {
+    match was_store_lost(core, policy).await {
         Some(true) => Err(StartError::LostStore { id: core.id }),
         Some(false) => Ok(()),
         None => {
-            let check = retry_lost_store_check(Arc::clone(core), history);
+            let check = retry_lost_store_check(Arc::clone(core), policy);
             tasks.spawn(Arc::clone(core).supervise("lost store check", check));
             Ok(())
         }
     }
 }
 
-async fn retry_lost_store_check(core: Arc<Core>, history: EmptyStorePolicy) {
+async fn retry_lost_store_check(core: Arc<Core>, policy: EmptyStorePolicy) {
     loop {
-        match was_store_lost(&core, history).await {
+        match was_store_lost(&core, policy).await {
             Some(true) => return core.fail(StartError::LostStore { id: core.id }.to_string()),
             Some(false) => return,
             None => tokio::time::sleep(GREET_TIMEOUT.scaled()).await,
@@ -50,13 +50,13 @@ async fn retry_lost_store_check(core: Arc<Core>, history: EmptyStorePolicy) {
 }
 
 /// Whether a peer knows this id in another life; `None` when nobody can say for now. A replica that has been let in knows better than any peer.
-pub(super) async fn was_store_lost(core: &Core, history: EmptyStorePolicy) -> Option<bool> {
+pub(super) async fn was_store_lost(core: &Core, policy: EmptyStorePolicy) -> Option<bool> {
     if core.member(core.id).is_some() {
         return Some(false);
     }
-    let greetings =
-        tokio::time::timeout(GREET_TIMEOUT.scaled(), query_peers(core, history, Duration::MAX)).await.ok()?;
-    Some(greetings == PeerVerdict::OtherIncarnation)
+    let verdict =
+        tokio::time::timeout(GREET_TIMEOUT.scaled(), query_peers(core, policy, Duration::MAX)).await.ok()?;
+    Some(verdict == PeerVerdict::OtherIncarnation)
 }
 
 /// What the other replicas know of one whose store is empty.
@@ -75,13 +75,13 @@ pub(super) enum PeerVerdict {
 /// Waits for a peer that knows the id, or for all to answer: no longer than `rest_within` once one knows of a cluster.
 pub(super) async fn query_peers(
     core: &Core,
-    history: EmptyStorePolicy,
+    policy: EmptyStorePolicy,
     grace_period: Duration,
 ) -> PeerVerdict {
     // All at once: one that does not answer is in nobody's way.
     let mut greetings: FuturesUnordered<_> =
         core.other_peers.iter().map(|address| wait_for_greeting(&core.identity, address)).collect();
-    let (mut known, mut timeout) = (PeerVerdict::NoCluster, Duration::MAX);
+    let (mut verdict, mut timeout) = (PeerVerdict::NoCluster, Duration::MAX);
     while let Ok(Some(greeting)) = tokio::time::timeout(timeout, greetings.next()).await {
         if let Some((_, incarnation)) = greeting.members.iter().find(|(member, _)| *member == core.id) {
             let is_same_incarnation = *incarnation == core.incarnation;
@@ -92,11 +92,11 @@ pub(super) async fn query_peers(
             };
         }
         if greeting.is_bootstrapped {
-            if history == EmptyStorePolicy::AlwaysLost {
+            if policy == EmptyStorePolicy::AlwaysLost {
                 return PeerVerdict::OtherIncarnation;
             }
-            (known, timeout) = (PeerVerdict::NotMember, grace_period);
+            (verdict, timeout) = (PeerVerdict::NotMember, grace_period);
         }
     }
-    known
+    verdict
 }

@@ -20,7 +20,7 @@ use crate::server::service::export::Exports;
 use crate::server::service::peers::IncomingSnapshots;
 use crate::server::splits::{self, GroupFactory};
 use crate::server::{
-    Core, LOOK_EVERY, MetadataServer, MetadataServerConfig, levels, locations, service, shrink,
+    Core, MONITOR_INTERVAL, MetadataServer, MetadataServerConfig, levels, locations, service, shrink,
 };
 use crate::state::cluster_level;
 use crate::store::{Database, Identity, Writer};
@@ -46,11 +46,11 @@ use tokio::task::JoinSet;
 pub(super) async fn start(mut config: MetadataServerConfig) -> Result<MetadataServer, StartError> {
     check(&config)?;
     let configured = config.id;
-    let has_joined_again = rejoin::adopt_stored_id(&mut config);
+    let has_rejoined = rejoin::adopt_stored_id(&mut config);
     if !config.replace_lost {
         return start_with_table_repair(
             config,
-            if has_joined_again { EmptyStorePolicy::Replacement } else { EmptyStorePolicy::LostIfMember },
+            if has_rejoined { EmptyStorePolicy::Replacement } else { EmptyStorePolicy::LostIfMember },
         )
         .await;
     }
@@ -67,11 +67,11 @@ pub(super) async fn start(mut config: MetadataServerConfig) -> Result<MetadataSe
 /// Starts, with tables from the other replicas in the place of damaged ones. Where the others do not give them it serves what can be read.
 async fn start_with_table_repair(
     config: MetadataServerConfig,
-    history: EmptyStorePolicy,
+    policy: EmptyStorePolicy,
 ) -> Result<MetadataServer, StartError> {
     let mut tolerated = BTreeSet::new();
     loop {
-        match start_once(config.clone(), history, tolerated.clone()).await {
+        match start_once(config.clone(), policy, tolerated.clone()).await {
             Err(StartError::DamagedTables { group, reason, .. }) if !tolerated.contains(&group) => {
                 if let Err(error) = damaged_tables::fetch_from_peers(&config, group).await {
                     tracing::error!(%group, why = reason, %error, "failed to replace the replica's damaged tables");
@@ -86,7 +86,7 @@ async fn start_with_table_repair(
 /// `damaged_kept`: the groups whose tables are served although they are damaged.
 async fn start_once(
     config: MetadataServerConfig,
-    history: EmptyStorePolicy,
+    policy: EmptyStorePolicy,
     tolerated_damage: BTreeSet<MetaGroupId>,
 ) -> Result<MetadataServer, StartError> {
     let listener = TcpListener::bind(config.listen)
@@ -94,20 +94,20 @@ async fn start_once(
         .map_err(|error| StartError::Listen { address: config.listen, error })?;
     let local_addr = listener.local_addr()?;
     let opened = {
-        let requested = Identity {
+        let expected = Identity {
             cluster: config.cluster,
             replica: config.id,
             incarnation: rand::random(),
             index_groups: config.index_groups,
         };
         let dir = config.dir.clone();
-        tokio::task::spawn_blocking(move || ReplicaDirectory::open(&dir, requested, &tolerated_damage))
+        tokio::task::spawn_blocking(move || ReplicaDirectory::open(&dir, expected, &tolerated_damage))
             .await
             .map_err(io::Error::other)??
     };
     let ReplicaDirectory { identity, database, writer, groups: mut opened, departed } = opened;
     let cluster_group = opened.first().ok_or_else(|| io::Error::other("the replica has no groups"))?;
-    let (machine, initiated) = (cluster_group.machine.clone(), cluster_group.log.is_initialised());
+    let (machine, bootstrapped) = (cluster_group.machine.clone(), cluster_group.log.is_initialised());
     let (level, max_level) = (machine.read(|table, _| cluster_level(table))?, Level::process_max());
     if level > max_level {
         return Err(StartError::Level { cluster: level, max_level });
@@ -126,7 +126,7 @@ async fn start_once(
     others.remove(&config.id);
     let links = Arc::new(PeerLinks::new(introduction.clone(), others));
     let cluster = Arc::new(Cluster::new(machine, config.node_suspect_after.scaled()));
-    let response_cluster: ClusterQueryHandler = {
+    let cluster_query_handler: ClusterQueryHandler = {
         let cluster = Arc::clone(&cluster);
         Arc::new(move |table: &dyn Table, applied, query: ClusterQuery| {
             cluster.respond(table, applied, query)
@@ -139,7 +139,7 @@ async fn start_once(
         log_retained_entries: config.log_retained_entries,
         log_archive_bytes: config.log_archive_bytes,
         links: Arc::clone(&links),
-        cluster_query_handler: response_cluster,
+        cluster_query_handler,
         database: Arc::clone(&database),
         writer: writer.clone(),
         dir: config.dir.clone(),
@@ -206,13 +206,13 @@ async fn start_once(
     tasks.spawn(supervised("bootstrap marker writer", Box::pin(marker_task)));
     fences::spawn(&core, &mut tasks);
     backfill::spawn(&core, &mut tasks);
-    let initiated = bootstrap::run(&core, &config, initiated, history, &mut tasks).await;
-    if initiated.is_ok() && history != EmptyStorePolicy::LostIfMember {
+    let bootstrapped = bootstrap::run(&core, &config, bootstrapped, policy, &mut tasks).await;
+    if bootstrapped.is_ok() && policy != EmptyStorePolicy::LostIfMember {
         let rejoin_task = rejoin::rejoin_groups(Arc::clone(&core));
         tasks.spawn(supervised("rejoin task", Box::pin(rejoin_task)));
     }
     let server = MetadataServer { core, database, writer, local_addr, tasks };
-    match initiated {
+    match bootstrapped {
         Ok(()) => Ok(server),
         Err(error) => {
             server.shutdown().await;
@@ -241,13 +241,13 @@ fn check(config: &MetadataServerConfig) -> Result<(), StartError> {
 
 /// Notices when a group or the store died, has logs checkpointed and purged, and ends what others left half done.
 async fn monitor(core: Arc<Core>, database: Arc<Database>, writer: Writer, dir: PathBuf) {
-    let dead = writer.failure();
+    let writer_failure = writer.failure();
     drop(writer);
     let mut joint_consensus = JointConsensus::default();
-    let mut ticks = tokio::time::interval(LOOK_EVERY.scaled());
+    let mut ticks = tokio::time::interval(MONITOR_INTERVAL.scaled());
     loop {
         let failed = tokio::select! {
-            reason = dead.wait() => Some(reason.to_string()),
+            reason = writer_failure.wait() => Some(reason.to_string()),
             _ = ticks.tick() => core.groups.iter().find_map(|group| group.fatal_error()),
         };
         // Looked at also while nothing is written; and a folder that was taken away is the cause of whatever else failed.

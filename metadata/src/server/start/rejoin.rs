@@ -81,11 +81,11 @@ fn read_configured_id(dir: &Path) -> Option<u64> {
 }
 
 fn write_configured_id(dir: &Path, configured: u64) -> io::Result<()> {
-    let draft = dir.join("configured-id.new");
-    let mut file = fs::File::create(&draft)?;
+    let temp_path = dir.join("configured-id.new");
+    let mut file = fs::File::create(&temp_path)?;
     writeln!(file, "{configured}")?;
     file.sync_all()?;
-    fs::rename(&draft, dir.join(CONFIGURED_ID_FILE))?;
+    fs::rename(&temp_path, dir.join(CONFIGURED_ID_FILE))?;
     fs::File::open(dir)?.sync_all()
 }
 
@@ -147,8 +147,8 @@ fn next_free_id(status: &MetadataStatus, config: &MetadataServerConfig) -> u64 {
 fn move_aside(dir: &Path) -> io::Result<()> {
     fs::create_dir_all(dir)?;
     let entries: Vec<_> = fs::read_dir(dir)?.collect::<io::Result<_>>()?;
-    let left: Vec<_> = entries.into_iter().filter(|entry| entry.file_name() != LOST_DIR).collect();
-    if left.is_empty() {
+    let to_move: Vec<_> = entries.into_iter().filter(|entry| entry.file_name() != LOST_DIR).collect();
+    if to_move.is_empty() {
         return Ok(());
     }
     let aside = dir.join(LOST_DIR);
@@ -158,7 +158,7 @@ fn move_aside(dir: &Path) -> io::Result<()> {
     }
     // The identity last: while it is there, a start that was cut off here finds a lost store again.
     let (identity, others): (Vec<_>, Vec<_>) =
-        left.into_iter().partition(|entry| Identity::is_identity_file(&entry.file_name()));
+        to_move.into_iter().partition(|entry| Identity::is_identity_file(&entry.file_name()));
     for entry in others.into_iter().chain(identity) {
         fs::rename(entry.path(), aside.join(entry.file_name()))?;
     }
@@ -235,17 +235,17 @@ mod tests {
     #[test]
     fn lost_store_can_be_moved_aside_repeatedly() {
         let dir = tempfile::tempdir().unwrap();
-        let place = dir.path().join("data");
-        move_aside(&place).unwrap();
-        assert!(!place.join(LOST_DIR).exists(), "there was nothing");
+        let data_dir = dir.path().join("data");
+        move_aside(&data_dir).unwrap();
+        assert!(!data_dir.join(LOST_DIR).exists(), "there was nothing");
         for generation in ["first", "second"] {
-            fs::create_dir(place.join("log")).unwrap();
-            fs::write(place.join("log/db"), generation).unwrap();
-            fs::write(place.join("identity"), generation).unwrap();
-            move_aside(&place).unwrap();
-            assert_eq!(fs::read_dir(&place).unwrap().count(), 1);
-            assert_eq!(fs::read_to_string(place.join("lost/log/db")).unwrap(), generation);
-            assert_eq!(fs::read_to_string(place.join("lost/identity")).unwrap(), generation);
+            fs::create_dir(data_dir.join("log")).unwrap();
+            fs::write(data_dir.join("log/db"), generation).unwrap();
+            fs::write(data_dir.join("identity"), generation).unwrap();
+            move_aside(&data_dir).unwrap();
+            assert_eq!(fs::read_dir(&data_dir).unwrap().count(), 1);
+            assert_eq!(fs::read_to_string(data_dir.join("lost/log/db")).unwrap(), generation);
+            assert_eq!(fs::read_to_string(data_dir.join("lost/identity")).unwrap(), generation);
         }
     }
 }

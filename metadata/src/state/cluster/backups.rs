@@ -109,10 +109,10 @@ pub(super) fn finish_in_series(
         full.kept.push(FullBackup { number, after: full.started_after, taken_ms, bytes, lost: lost.clone() });
     }
     // A full backup is older than increments that were taken while it was stored.
-    let reach =
+    let applied_total =
         |backup: &BackupInfo| backup.applied.iter().map(|(_, applied)| u128::from(*applied)).sum::<u128>();
-    let is_newest =
-        full.series != *series || known.newest().is_none_or(|newest| reach(newest) <= reach(backup));
+    let is_newest = full.series != *series
+        || known.newest().is_none_or(|newest| applied_total(newest) <= applied_total(backup));
     full.series = *series;
     known.kept.push(backup.clone());
     if !is_newest {

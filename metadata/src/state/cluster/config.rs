@@ -68,7 +68,7 @@ fn page(table: &dyn Table, after: Option<&ConfigKey>, bytes_max: usize) -> Resul
             }
             bytes += key.len() + row.len();
             batch.entries.push(decode(key, row)?);
-            Ok(Scan::On)
+            Ok(Scan::Continue)
         })?;
     }
     Ok(batch)

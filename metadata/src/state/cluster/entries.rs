@@ -81,7 +81,7 @@ impl ClusterTxn<'_> {
         for tag in TAGS {
             rows::scan_prefix(self.table, Space::State, &[tag], &[tag], &mut |_, _| {
                 count += 1;
-                Ok(Scan::On)
+                Ok(Scan::Continue)
             })?;
         }
         rows::put(self.table, Space::State, keys::state(tag::ENTRY_COUNT), &count)
@@ -105,7 +105,7 @@ impl ClusterTxn<'_> {
                     return Ok(Scan::Stop);
                 }
                 expired.push(key.to_vec());
-                Ok(Scan::On)
+                Ok(Scan::Continue)
             },
         )?;
         for key in expired {

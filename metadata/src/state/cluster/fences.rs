@@ -22,7 +22,7 @@ pub fn pending_fences(
             return Ok(Scan::Stop);
         }
         found.push((number_of(key)?, rows::decode(value)?));
-        Ok(Scan::On)
+        Ok(Scan::Continue)
     })?;
     Ok(found)
 }
@@ -46,7 +46,7 @@ pub fn resume_fences(
         rows::scan_prefix(table, Space::State, &[tag::FENCE], &start, &mut |key, _| {
             let follows = number_of(key)? == next;
             next += u64::from(follows);
-            Ok(if follows { Scan::On } else { Scan::Stop })
+            Ok(if follows { Scan::Continue } else { Scan::Stop })
         })?;
         if next != last + 1 {
             return Ok(Some(group));
@@ -68,17 +68,17 @@ pub(super) fn mark_committed(
         return Ok(Ok(ClusterDone::Done));
     }
     rows::put(cluster.table, Space::State, keys::fence_done(group), &number)?;
-    let mut everywhere = number;
+    let mut committed_by_all = number;
     for group in 1..=groups {
-        everywhere = everywhere.min(last_committed(cluster.table, MetaGroupId(group))?);
+        committed_by_all = committed_by_all.min(last_committed(cluster.table, MetaGroupId(group))?);
     }
     let mut old = Vec::new();
     rows::scan_prefix(cluster.table, Space::State, &[tag::FENCE], &[tag::FENCE], &mut |key, _| {
-        if number_of(key)? > everywhere {
+        if number_of(key)? > committed_by_all {
             return Ok(Scan::Stop);
         }
         old.push(key.to_vec());
-        Ok(Scan::On)
+        Ok(Scan::Continue)
     })?;
     for key in old {
         cluster.table.remove(Space::State, &key);

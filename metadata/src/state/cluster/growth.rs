@@ -35,8 +35,8 @@ pub(super) fn reopen(
     map: &ClusterMap,
     nodes: &[NodeId],
 ) -> Result<(), TableError> {
-    let its = map.targets.iter().filter(|(_, target)| nodes.contains(&target.node));
-    let targets: Vec<TargetId> = its.map(|(id, _)| *id).collect();
+    let node_targets = map.targets.iter().filter(|(_, target)| nodes.contains(&target.node));
+    let targets: Vec<TargetId> = node_targets.map(|(id, _)| *id).collect();
     if targets.is_empty() { Ok(()) } else { cluster.fence(&Fence::TargetsOpened(targets)) }
 }
 
@@ -65,8 +65,11 @@ pub(super) fn replace(
     if !map.nodes.contains_key(&from) || !map.nodes.contains_key(&to) {
         return Ok(Err(ClusterRejection::NoSuchNode));
     }
-    let mut heirs = map.targets.values().filter(|target| target.node == to).peekable();
-    if from == to || heirs.peek().is_none() || heirs.any(|target| target.state != TargetState::Held) {
+    let mut new_targets = map.targets.values().filter(|target| target.node == to).peekable();
+    if from == to
+        || new_targets.peek().is_none()
+        || new_targets.any(|target| target.state != TargetState::Held)
+    {
         return Ok(Err(ClusterRejection::NotWaiting(to)));
     }
     transition_targets(&mut map, to, &[TargetState::Held], TargetState::Up);
@@ -108,11 +111,11 @@ pub(super) fn remove(cluster: &mut ClusterTxn<'_>, node: NodeId) -> Result<Clust
 /// The targets of a node that is out or drained, and that no slot names.
 fn empty_targets(map: &ClusterMap, node: NodeId) -> Result<Vec<TargetId>, ClusterRejection> {
     let known = map.nodes.get(&node).ok_or(ClusterRejection::NoSuchNode)?;
-    let its = || map.targets.iter().filter(|(_, target)| target.node == node);
-    if known.state != NodeState::Out && its().any(|(_, target)| target.state == TargetState::Up) {
+    let node_targets = || map.targets.iter().filter(|(_, target)| target.node == node);
+    if known.state != NodeState::Out && node_targets().any(|(_, target)| target.state == TargetState::Up) {
         return Err(ClusterRejection::NotDrained(node));
     }
-    let targets: Vec<TargetId> = its().map(|(id, _)| *id).collect();
+    let targets: Vec<TargetId> = node_targets().map(|(id, _)| *id).collect();
     match map.slots_referencing(&targets) {
         0 => Ok(targets),
         slots => Err(ClusterRejection::NodeStillNeeded { node, slots: slots as u32 }),
@@ -142,7 +145,7 @@ fn ids_with_tag(table: &dyn Table, tag: u8) -> Result<Vec<u32>, TableError> {
         let number = key.get(1..).and_then(|bytes| bytes.try_into().ok()).map(u32::from_be_bytes);
         numbers
             .push(number.ok_or_else(|| TableError::Corrupt("invalid key of a removed node or disk".into()))?);
-        Ok(Scan::On)
+        Ok(Scan::Continue)
     })?;
     Ok(numbers)
 }
@@ -169,17 +172,17 @@ pub(super) fn move_slots(
     publish(cluster, &old, map)
 }
 
-pub(super) fn set_pace(
+pub(super) fn set_rebalance_rate(
     cluster: &mut ClusterTxn<'_>,
-    pace: &RebalanceRate,
+    rate: &RebalanceRate,
 ) -> Result<ClusterReply, TableError> {
-    rows::put(cluster.table, Space::State, keys::state(tag::PACE), pace)?;
+    rows::put(cluster.table, Space::State, keys::state(tag::REBALANCE_RATE), rate)?;
     Ok(Ok(ClusterDone::Done))
 }
 
 /// What an operator said last.
-pub fn pace(table: &dyn Table) -> Result<RebalanceRate, TableError> {
-    Ok(rows::get(table, Space::State, &keys::state(tag::PACE))?.unwrap_or_default())
+pub fn rebalance_rate(table: &dyn Table) -> Result<RebalanceRate, TableError> {
+    Ok(rows::get(table, Space::State, &keys::state(tag::REBALANCE_RATE))?.unwrap_or_default())
 }
 
 fn transition_targets(map: &mut ClusterMap, node: NodeId, from: &[TargetState], to: TargetState) {

@@ -29,11 +29,11 @@ pub(super) fn supports_gradual_moves(cluster: &ClusterTxn<'_>) -> Result<bool, T
 pub(super) fn plan_groups(
     cluster: &ClusterTxn<'_>,
     map: &ClusterMap,
-    moves: bool,
+    needs_rebalance: bool,
 ) -> Result<Vec<PlacementGroup>, TableError> {
     Ok(match supports_gradual_moves(cluster)? {
         true => refill(&map.groups, map),
-        false if moves => rebalance(&map.groups, map),
+        false if needs_rebalance => rebalance(&map.groups, map),
         false => map.groups.clone(),
     })
 }

@@ -27,7 +27,7 @@ mod users;
 pub use backups::{backup_series, backups, last_backup_before_restore, restore_series};
 pub use config::{cluster_config, cluster_config_after, config_page, config_slots, config_updates};
 pub use fences::{pending_fences, resume_fences};
-pub use growth::{pace, removed_ids, was_removed};
+pub use growth::{rebalance_rate, removed_ids, was_removed};
 pub use locations::locations;
 pub use restored::prepare_restored_state;
 pub use splitting::splits;
@@ -102,7 +102,7 @@ pub struct ClusterOverview {
     /// The fence up to which each index group has committed.
     pub fences_done: Vec<(MetaGroupId, u64)>,
     /// The mark of this state.
-    pub bootstrap: Option<StateMark>,
+    pub state_mark: Option<StateMark>,
     /// What may be sent and stored.
     pub level: Level,
     /// The last wish for a scrub; 0 when there was none.
@@ -134,7 +134,7 @@ pub fn query_cluster(table: &dyn Table) -> Result<ClusterOverview, TableError> {
         fences_pending,
         last_fence,
         fences_done,
-        bootstrap,
+        state_mark: bootstrap,
         level,
         scrub,
         time_ms,
@@ -226,7 +226,7 @@ impl<'a> ClusterTxn<'a> {
             ClusterCommand::RemoveNode { node } => growth::remove(self, *node),
             ClusterCommand::MoveSlots { epoch, moves } => growth::move_slots(self, *epoch, moves),
             ClusterCommand::CloseNode { node } => growth::close(self, *node),
-            ClusterCommand::SetRebalanceRate { rate: pace } => growth::set_pace(self, pace),
+            ClusterCommand::SetRebalanceRate { rate: pace } => growth::set_rebalance_rate(self, pace),
             ClusterCommand::SplitGroup { group } => splitting::begin(self, *group),
             ClusterCommand::GroupCopied { group, replica, has_copy } => {
                 splitting::set_copied(self, *group, *replica, *has_copy)
@@ -288,9 +288,9 @@ impl<'a> ClusterTxn<'a> {
 
     /// Nothing waits for it: nodes are told with the answers to their heartbeats.
     fn scrub(&mut self) -> Result<ClusterReply, TableError> {
-        let options = last_scrub(self.table)? + 1;
-        rows::put(self.table, Space::State, keys::state(tag::SCRUB), &options)?;
-        Ok(Ok(ClusterDone::Scrub(options)))
+        let request_number = last_scrub(self.table)? + 1;
+        rows::put(self.table, Space::State, keys::state(tag::SCRUB), &request_number)?;
+        Ok(Ok(ClusterDone::Scrub(request_number)))
     }
 
     fn grant_lease(&mut self, holder: &str) -> Result<ClusterReply, TableError> {
@@ -355,8 +355,8 @@ impl<'a> ClusterTxn<'a> {
         self.table.put(Space::State, keys::state_number(tag::REPLY_ORDER, number), keys::command(id));
         if let Some(oldest) = number.checked_sub(REPLIES_MAX) {
             let key = keys::state_number(tag::REPLY_ORDER, oldest);
-            if let Some(forgotten) = self.table.get(Space::State, &key)? {
-                self.table.remove(Space::Replies, &forgotten);
+            if let Some(evicted) = self.table.get(Space::State, &key)? {
+                self.table.remove(Space::Replies, &evicted);
             }
             self.table.remove(Space::State, &key);
         }
@@ -413,7 +413,7 @@ fn for_each_row<T: serde::de::DeserializeOwned>(
 ) -> Result<(), TableError> {
     rows::scan_prefix(table, Space::State, &[tag], &[tag], &mut |key, value| {
         row(key, rows::decode(value)?)?;
-        Ok(Scan::On)
+        Ok(Scan::Continue)
     })
 }
 

@@ -28,8 +28,8 @@ pub(super) fn register(
         rack: rack.to_owned(),
         state: NodeState::Up,
     });
-    let mut moves = node.rack != rack;
-    let mut made = Vec::new();
+    let mut needs_rebalance = node.rack != rack;
+    let mut new_targets = Vec::new();
     node.endpoints = endpoints.to_vec();
     rack.clone_into(&mut node.rack);
     if node.state == NodeState::Down {
@@ -37,7 +37,7 @@ pub(super) fn register(
     }
     for &(target, weight) in targets {
         let entry = map.targets.entry(target).or_insert_with(|| {
-            made.push(target);
+            new_targets.push(target);
             let state = if is_admitted { TargetState::Up } else { TargetState::Held };
             Target { node: id, weight, state }
         });
@@ -48,8 +48,8 @@ pub(super) fn register(
             entry.weight = weight.max(1);
         }
     }
-    moves |= !made.is_empty();
-    for (lost, next) in replaced::replaced_by(cluster.table, &made)? {
+    needs_rebalance |= !new_targets.is_empty();
+    for (lost, next) in replaced::replaced_by(cluster.table, &new_targets)? {
         // In its place: let in, or being emptied, as that was.
         let state = match map.targets.get(&lost).map(|target| target.state) {
             Some(state @ (TargetState::Draining | TargetState::Held)) => state,
@@ -61,7 +61,7 @@ pub(super) fn register(
             }
         }
     }
-    map.groups = plan_groups(cluster, &map, moves)?;
+    map.groups = plan_groups(cluster, &map, needs_rebalance)?;
     publish(cluster, &old, map)
 }
 
@@ -74,12 +74,12 @@ pub(super) fn set_node_state(
     let mut map = old.clone();
     let Some(node) = map.nodes.get_mut(&id) else { return Ok(Err(ClusterRejection::NoSuchNode)) };
     let previous = std::mem::replace(&mut node.state, state);
-    let returns = previous == NodeState::Out && state != NodeState::Out;
-    map.groups = if returns && supports_gradual_moves(cluster)? {
+    let is_returning = previous == NodeState::Out && state != NodeState::Out;
+    map.groups = if is_returning && supports_gradual_moves(cluster)? {
         growth::reopen(cluster, &old, &[id])?;
         return_slots(&map, id)
     } else {
-        plan_groups(cluster, &map, previous != state && (returns || state == NodeState::Out))?
+        plan_groups(cluster, &map, previous != state && (is_returning || state == NodeState::Out))?
     };
     publish(cluster, &old, map)
 }

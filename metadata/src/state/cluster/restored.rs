@@ -90,7 +90,7 @@ fn record_replacements(cluster: &mut ClusterTxn<'_>, found: &[(NodeId, TargetId)
         let is_lost = |id: &TargetId| map.node_of(*id) == Some(node) && is_missing(id);
         let lost: Vec<TargetId> = map.targets.keys().copied().filter(is_lost).collect();
         let is_new = |id: &TargetId| *id >= replaced::FIRST_ASSIGNED_ID && !map.targets.contains_key(id);
-        let new = found.iter().filter(|(of, id)| *of == node && is_new(id));
+        let new = found.iter().filter(|(owner, id)| *owner == node && is_new(id));
         let new: Vec<TargetId> = new.map(|(_, id)| *id).collect();
         if let ([lost], [successor]) = (&lost[..], &new[..]) {
             rows::put(cluster.table, Space::State, keys::replaced(*lost), successor)?;

@@ -66,14 +66,14 @@ pub(super) fn fits_in_message(table: &dyn Table, bytes: usize) -> Result<bool, T
     if bytes == 0 {
         return Ok(true);
     }
-    let mut all = bytes;
+    let mut total = bytes;
     for tag in [tag::SETTINGS, tag::BUCKET_NAME, tag::USER, tag::IDENTITY_DOCUMENT] {
         rows::scan_prefix(table, Space::State, &[tag], &[tag], &mut |key, value| {
-            all += key.len() + value.len();
-            Ok(Scan::On)
+            total += key.len() + value.len();
+            Ok(Scan::Continue)
         })?;
     }
-    Ok(all <= CONFIG_BYTES_MAX)
+    Ok(total <= CONFIG_BYTES_MAX)
 }
 
 /// Changes those of a bucket that is there.

@@ -37,8 +37,8 @@ struct SplitRow {
 }
 
 fn slot_assignment(table: &dyn Table) -> Result<SlotAssignment, TableError> {
-    if let Some(division) = rows::get(table, Space::State, &keys::state(tag::GROUPING))? {
-        return Ok(division);
+    if let Some(assignment) = rows::get(table, Space::State, &keys::state(tag::GROUPING))? {
+        return Ok(assignment);
     }
     let slots = ClusterIdentity::load(table)?.map(|identity| identity.slots()).unwrap_or_default();
     Ok(SlotAssignment { slots, grouping: Grouping::default() })
@@ -74,17 +74,17 @@ fn save(cluster: &mut ClusterTxn<'_>, row: &SplitRow) -> Result<ClusterReply, Ta
 pub fn splits(table: &dyn Table) -> Result<Splits, TableError> {
     let configured: Option<u64> = rows::get(table, Space::State, &keys::state(tag::OBJECTS_MAX))?;
     let objects_max = Some(configured.unwrap_or(OBJECTS_MAX_DEFAULT)).filter(|limit| *limit > 0);
-    let Some(SplitRow { parent, child, copied: set_copied, fence, .. }) = current(table)? else {
+    let Some(SplitRow { parent, child, copied, fence, .. }) = current(table)? else {
         return Ok(Splits { current: None, objects_max });
     };
-    let finish: Option<u64> = rows::get(table, Space::State, &keys::fence_done(child))?;
+    let child_fence: Option<u64> = rows::get(table, Space::State, &keys::fence_done(child))?;
     let phase = match fence {
         None => SplitPhase::Copying,
         // The new group has committed something: a majority of its replicas has all that it began with.
-        Some(_) if finish > fence => SplitPhase::Trimming,
+        Some(_) if child_fence > fence => SplitPhase::Trimming,
         Some(_) => SplitPhase::Bootstrapping,
     };
-    Ok(Splits { current: Some(Split { parent, child, phase, copied: set_copied }), objects_max })
+    Ok(Splits { current: Some(Split { parent, child, phase, copied }), objects_max })
 }
 
 /// Begins to split a group.
@@ -98,16 +98,16 @@ pub(super) fn begin(cluster: &mut ClusterTxn<'_>, parent: MetaGroupId) -> Result
         return Ok(Err(ClusterRejection::GroupCount));
     }
     let parent_slots = (0..).zip(&slots).filter(|(_, group)| **group == parent).map(|(slot, _)| slot);
-    let leaves: Vec<u16> = parent_slots.skip(1).step_by(2).collect();
-    if leaves.is_empty() {
+    let moved_slots: Vec<u16> = parent_slots.skip(1).step_by(2).collect();
+    if moved_slots.is_empty() {
         return Ok(Err(ClusterRejection::CannotSplit(parent)));
     }
     if locations::is_moving(cluster.table, parent)? {
         return Ok(Err(ClusterRejection::MoveInProgress(parent)));
     }
     let child = MetaGroupId(groups + 1);
-    cluster.fence(&Fence::SplitStarted { parent, child, slots: leaves.clone() })?;
-    let row = SplitRow { parent, child, slots: leaves, copied: BTreeSet::new(), fence: None };
+    cluster.fence(&Fence::SplitStarted { parent, child, slots: moved_slots.clone() })?;
+    let row = SplitRow { parent, child, slots: moved_slots, copied: BTreeSet::new(), fence: None };
     Ok(save(cluster, &row)?.map(|_| ClusterDone::Group(child)))
 }
 
@@ -143,21 +143,21 @@ pub(super) fn divide(
     let Some(mut row) = cancellable_split(cluster.table, child)?.filter(is_ready) else {
         return Ok(Ok(ClusterDone::Done));
     };
-    let mut division = slot_assignment(cluster.table)?;
-    for (slot, group) in (0..).zip(&mut division.slots) {
+    let mut assignment = slot_assignment(cluster.table)?;
+    for (slot, group) in (0..).zip(&mut assignment.slots) {
         if row.slots.binary_search(&slot).is_ok() {
             *group = child;
         }
     }
     let since = ConfigVersion(cluster.counters.config.0 + 1);
-    division.grouping.since = since;
-    division.grouping.parents.insert(child, row.parent);
-    let (parent, slots) = (row.parent, division.slots.clone());
+    assignment.grouping.since = since;
+    assignment.grouping.parents.insert(child, row.parent);
+    let (parent, slots) = (row.parent, assignment.slots.clone());
     cluster.fence(&Fence::Split { parent, child, slots, since })?;
     // The new group begins with the parent's state behind this fence.
     row.fence = Some(cluster.counters.fence);
     rows::put(cluster.table, Space::State, keys::fence_done(child), &cluster.counters.fence)?;
-    cluster.set_entry(ConfigKey::Slots, Some(&division))?;
+    cluster.set_entry(ConfigKey::Slots, Some(&assignment))?;
     locations::inherit(cluster, parent, child)?;
     // Its first fence, and the word to everybody else.
     cluster.config_changed()?;

@@ -92,7 +92,7 @@ pub(super) fn acknowledge(
             return Ok(Scan::Stop);
         }
         removed.push(key.to_vec());
-        Ok(Scan::On)
+        Ok(Scan::Continue)
     })?;
     // Counted once, however often the command comes.
     let dropped: BTreeSet<Vec<u8>> =
@@ -103,9 +103,9 @@ pub(super) fn acknowledge(
     // Whoever is late may fail with what another has delivered.
     let is_empty = backlog.waiting == 0;
     backlog.error = error.chars().take(if is_empty { 0 } else { ERROR_CHARS_MAX }).collect();
-    let is_new = *backlog != before;
+    let changed = *backlog != before;
     removed.iter().for_each(|key| group.table.remove(Space::State, key));
-    if is_new {
+    if changed {
         outbox.save(group)?;
     }
     Ok(Ok(IndexDone::Done))
@@ -116,7 +116,7 @@ pub(super) fn clear(table: &mut dyn TableMut) -> Result<(), TableError> {
     let mut removed = Vec::new();
     rows::scan_prefix(table, Space::State, &[tag::EVENT], &[tag::EVENT], &mut |key, _| {
         removed.push(key.to_vec());
-        Ok(Scan::On)
+        Ok(Scan::Continue)
     })?;
     removed.iter().for_each(|key| table.remove(Space::State, key));
     let Outbox { next, .. } = Outbox::load(table)?;
@@ -136,7 +136,7 @@ pub(super) fn page(table: &dyn Table, target: &str, limit: u32) -> Result<EventP
             return Ok(Scan::Stop);
         }
         events.push(rows::decode(value)?);
-        Ok(Scan::On)
+        Ok(Scan::Continue)
     })?;
     Ok(EventPage { events, backlogs })
 }

@@ -93,8 +93,8 @@ pub(super) fn watermark(
         // Nobody can have read a state that is not there yet.
         reads_below: from.reads_below.max(to.reads_below.min(group.at_index)),
     };
-    let forgotten = prune_replies(group, lease, &mut row)?;
-    if forgotten || row.watermark != from {
+    let pruned = prune_replies(group, lease, &mut row)?;
+    if pruned || row.watermark != from {
         rows::put(group.table, Space::State, keys::lease(lease), &row)?;
     }
     advance(group)?;
@@ -115,7 +115,7 @@ fn prune_replies(group: &mut IndexTxn<'_>, lease: LeaseId, row: &mut LeaseRow) -
             return Ok(Scan::Stop);
         }
         pruned.push(key.to_vec());
-        Ok(Scan::On)
+        Ok(Scan::Continue)
     })?;
     let last =
         pruned.last().filter(|_| pruned.len() == REPLIES_PER_ROUND).and_then(|key| keys::parse_command(key));

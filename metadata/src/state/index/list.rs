@@ -24,7 +24,7 @@ pub(super) fn list(table: &dyn Table, request: &ListRequest) -> Result<ListPage,
         let mut jump = None;
         rows::scan_prefix(table, Space::Objects, &key_prefix, &start, &mut |row, value| {
             if owned_slots.as_ref().is_some_and(|owned_slots| !owned_slots.owns_row(row)) {
-                return Ok(Scan::On);
+                return Ok(Scan::Continue);
             }
             if page.entries.len() == limit {
                 page.has_more = true;
@@ -38,7 +38,7 @@ pub(super) fn list(table: &dyn Table, request: &ListRequest) -> Result<ListPage,
                 return Ok(Scan::Stop);
             }
             page.entries.push(entry(key, value)?);
-            Ok(Scan::On)
+            Ok(Scan::Continue)
         })?;
         match jump {
             Some(next_start) => start = next_start,

@@ -104,13 +104,13 @@ impl Cursor {
             *is_done = true;
             rows::scan_prefix(table, Space::Objects, key_prefix, start, &mut |row_key, value| {
                 if owned_slots.is_some_and(|owned_slots| !owned_slots.owns_row(row_key)) {
-                    return Ok(Scan::On);
+                    return Ok(Scan::Continue);
                 }
                 let key = key_of(row_key).ok_or_else(|| TableError::Corrupt("invalid version key".into()))?;
                 let (attributes, head) = VersionRow::decode_head(value)?;
                 buffered.push_back(Row { row_key: row_key.to_vec(), key, attributes, head });
                 *is_done = buffered.len() < *limit;
-                Ok(if *is_done { Scan::On } else { Scan::Stop })
+                Ok(if *is_done { Scan::Continue } else { Scan::Stop })
             })?;
             *limit = (*limit * INITIAL_READAHEAD).min(LIST_KEYS_MAX + 1);
             if let Some(last) = buffered.back() {

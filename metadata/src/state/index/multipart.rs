@@ -68,14 +68,15 @@ pub(super) fn put_part(
 pub(super) fn complete(
     group: &mut IndexTxn<'_>,
     id: CommandId,
-    place: (BucketId, &ObjectKey),
+    bucket_and_key: (BucketId, &ObjectKey),
     upload: UploadId,
     precondition: &Precondition,
     manifest: &Manifest,
     new: Option<&NewVersion>,
 ) -> Result<IndexReply, TableError> {
-    reject!(check_bucket_and_key(group, place)?);
-    let completed_key = keys::upload(upload_tag::COMPLETED, place.0, place.1.as_str(), upload);
+    reject!(check_bucket_and_key(group, bucket_and_key)?);
+    let completed_key =
+        keys::upload(upload_tag::COMPLETED, bucket_and_key.0, bucket_and_key.1.as_str(), upload);
     if let Some(row) = group.table.get(Space::Uploads, &completed_key)? {
         let CompletedRow { version, etag } = rows::decode_head(&row)?;
         let id = rows::decode(&row).map_or(VersionId::default(), |CompletedVersionRow { id, .. }| id);
@@ -84,9 +85,11 @@ pub(super) fn complete(
             Some(_) => IndexDone::CompletedVersion { version, etag, id },
         }));
     }
-    reject!(check_open(group, place, upload)?);
+    reject!(check_open(group, bucket_and_key, upload)?);
     let parts = match &manifest.body {
-        Body::Parts { upload: of, parts } if *of == upload && manifest.version == id && !parts.is_empty() => {
+        Body::Parts { upload: body_upload, parts }
+            if *body_upload == upload && manifest.version == id && !parts.is_empty() =>
+        {
             parts
         }
         _ => {
@@ -95,31 +98,36 @@ pub(super) fn complete(
             )));
         }
     };
-    let (leftover, all) = reject!(check_parts(group, upload, manifest.size, parts)?);
-    let current = CurrentObject::load(group.table, place)?;
+    let (leftover, all_parts_bytes) = reject!(check_parts(group, upload, manifest.size, parts)?);
+    let current = CurrentObject::load(group.table, bucket_and_key)?;
     reject!(current.satisfies(precondition));
 
     let completed = CompletedRow { version: id, etag: manifest.etag };
-    let (parts, object) = (Usage::parts(all), Usage::object(manifest.size));
+    let (parts, object) = (Usage::parts(all_parts_bytes), Usage::object(manifest.size));
     let done = match new {
         None => {
             reject!(current.check_replaceable(group)?);
-            reject!(usage::check_quota(group.table, place.0, current.usage().plus(parts), object)?);
-            current.replace(group, id, place, Some(manifest))?;
+            reject!(usage::check_quota(group.table, bucket_and_key.0, current.usage().plus(parts), object)?);
+            current.replace(group, id, bucket_and_key, Some(manifest))?;
             rows::put(group.table, Space::Uploads, completed_key, &completed)?;
             IndexDone::Completed { version: id, etag: manifest.etag }
         }
         Some(new) => {
-            let before = reject!(versions::prior_versions(group, place, new.versioning)?);
-            reject!(usage::check_quota(group.table, place.0, before.displaced().plus(parts), object)?);
-            let version = versions::add_object(group, id, place, before, new, manifest)?;
+            let before = reject!(versions::prior_versions(group, bucket_and_key, new.versioning)?);
+            reject!(usage::check_quota(
+                group.table,
+                bucket_and_key.0,
+                before.displaced().plus(parts),
+                object
+            )?);
+            let version = versions::add_object(group, id, bucket_and_key, before, new, manifest)?;
             let row = CompletedVersionRow { completed, id: version };
             rows::put(group.table, Space::Uploads, completed_key, &row)?;
             IndexDone::CompletedVersion { version: id, etag: manifest.etag, id: version }
         }
     };
-    let at = open_key(place, upload);
-    usage::record_change(group.table, place.0, UsageRow::Upload(&at), parts, Usage::default())?;
+    let at = open_key(bucket_and_key, upload);
+    usage::record_change(group.table, bucket_and_key.0, UsageRow::Upload(&at), parts, Usage::default())?;
     group.table.remove(Space::Uploads, &at);
     if !leftover.is_empty() {
         release(group, id, 1, Released::Parts { upload, numbers: leftover })?;
@@ -172,9 +180,10 @@ fn check_parts(
     rows::scan_prefix(group.table, Space::Parts, &prefix, &prefix, &mut |_, value| {
         let head: PartHead = rows::decode_head(value)?;
         stored.insert(head.number, head);
-        Ok(Scan::On)
+        Ok(Scan::Continue)
     })?;
-    let all = stored.values().fold(0u64, |all, head| all.saturating_add(head.size));
+    let all_parts_bytes =
+        stored.values().fold(0u64, |all_parts_bytes, head| all_parts_bytes.saturating_add(head.size));
     let mut total = 0u64;
     for (at, part) in listed.iter().enumerate() {
         match stored.remove(&part.number) {
@@ -189,5 +198,5 @@ fn check_parts(
     if total != size {
         return Ok(Err(malformed("the part sizes do not add up to the object size")));
     }
-    Ok(Ok((stored.into_keys().collect(), all)))
+    Ok(Ok((stored.into_keys().collect(), all_parts_bytes)))
 }

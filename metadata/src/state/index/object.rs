@@ -117,13 +117,13 @@ impl CurrentObject {
             None => group.table.remove(Space::Objects, &self.key),
         }
         let Some((head, old)) = self.row else { return Ok(()) };
-        let past = ReplacedRow {
+        let replaced = ReplacedRow {
             replaced_at: group.at_index,
             bucket,
             key: key.as_str().to_owned(),
             manifest: VersionRow::decode(&old)?.manifest,
         };
-        rows::put(group.table, Space::Past, keys::command(head.version), &past)?;
+        rows::put(group.table, Space::Past, keys::command(head.version), &replaced)?;
         release(group, id, 0, Released::Version(head.version))
     }
 }

@@ -13,10 +13,7 @@ use tenfour_metadata_client::api::index::{STRIPE_STATES_MAX, StripeState};
 use tenfour_types::{LeaseId, StripeId, StripeRow};
 
 /// The fates of stripes, in their order.
-pub(super) fn stripe_outcomes(
-    table: &dyn Table,
-    stripes: &[StripeId],
-) -> Result<Vec<StripeState>, TableError> {
+pub(super) fn stripe_states(table: &dyn Table, stripes: &[StripeId]) -> Result<Vec<StripeState>, TableError> {
     if stripes.is_empty() {
         return Ok(Vec::new());
     }
@@ -28,14 +25,14 @@ pub(super) fn stripe_outcomes(
         let row: Option<StripeRow> = rows::get(table, Space::Stripes, &stripe.to_bytes())?;
         Ok(match row {
             Some(StripeRow { group, overrides, .. }) => StripeState::Referenced { group, overrides },
-            None => outcome_without_row(&leases, *stripe),
+            None => state_without_row(&leases, *stripe),
         })
     };
     stripes.iter().take(STRIPE_STATES_MAX).map(outcome).collect()
 }
 
 /// What became of a stripe without a row.
-pub(super) fn outcome_without_row(leases: &BTreeMap<LeaseId, LeaseRow>, stripe: StripeId) -> StripeState {
+pub(super) fn state_without_row(leases: &BTreeMap<LeaseId, LeaseRow>, stripe: StripeId) -> StripeState {
     match leases.get(&stripe.lease) {
         Some(lease) if lease.ended.is_some() || stripe.counter < lease.watermark.stripes_below => {
             StripeState::Garbage

@@ -88,7 +88,7 @@ pub(super) fn list(
         found.push(keys::parse_overridden(key).ok_or_else(|| {
             TableError::Corrupt("invalid key in the index of stripes with overrides".into())
         })?);
-        Ok(Scan::On)
+        Ok(Scan::Continue)
     })?;
     found
         .into_iter()

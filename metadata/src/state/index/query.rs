@@ -93,7 +93,7 @@ fn execute(table: &dyn Table, query: &IndexQuery) -> Result<IndexResponse, Table
         }
         IndexQuery::PendingRelease => IndexResponse::PendingRelease(release::oldest_pending(table)?),
         IndexQuery::StripeStates { stripes } => {
-            IndexResponse::StripeStates(outcome::stripe_outcomes(table, stripes)?)
+            IndexResponse::StripeStates(outcome::stripe_states(table, stripes)?)
         }
         IndexQuery::Version { bucket, key, version: requested, range, part } => {
             IndexResponse::Object(version(table, (*bucket, key), *requested, *range, *part)?)
@@ -219,14 +219,14 @@ fn object_parts(
     limit: u32,
 ) -> Result<PartPage, TableError> {
     let Body::Parts { upload, parts } = &manifest.body else { return Ok(PartPage::default()) };
-    let mut requested = parts.iter().filter(|part| part.number > after).peekable();
+    let mut remaining = parts.iter().filter(|part| part.number > after).peekable();
     let mut page = PartPage::default();
     while page.parts.len() < (limit as usize).min(LIST_KEYS_MAX)
-        && let Some(part_ref) = requested.next()
+        && let Some(part_ref) = remaining.next()
     {
         page.parts.push(Part { extents: Vec::new(), ..part_row(table, *upload, part_ref)? });
     }
-    page.has_more = requested.peek().is_some();
+    page.has_more = remaining.peek().is_some();
     Ok(page)
 }
 
@@ -316,7 +316,7 @@ fn uploads(
     let (mut found, owned_slots) = (Vec::new(), slots::ownership_filter(table)?);
     rows::scan_prefix(table, Space::Uploads, &within, &within.clone().max(start), &mut |key, value| {
         if owned_slots.as_ref().is_some_and(|owned_slots| !owned_slots.owns_upload(key)) {
-            return Ok(Scan::On);
+            return Ok(Scan::Continue);
         }
         if found.len() == limit {
             return Ok(Scan::Stop);
@@ -327,7 +327,7 @@ fn uploads(
             name == STORAGE_CLASS || (name == ACL && value.len() <= LISTED_ACL_BYTES_MAX)
         });
         found.push(view);
-        Ok(Scan::On)
+        Ok(Scan::Continue)
     })?;
     Ok(found)
 }
@@ -357,7 +357,7 @@ fn parts(
             return Ok(Scan::Stop);
         }
         parts.push(Part { extents: Vec::new(), ..rows::decode(value)? });
-        Ok(Scan::On)
+        Ok(Scan::Continue)
     })?;
     Ok(Some(PartView { upload: upload_view(&row, &value)?, parts, has_more: more }))
 }
@@ -375,7 +375,7 @@ fn is_empty(table: &dyn Table, bucket: BucketId) -> Result<bool, TableError> {
                 _ => owned_slots.owns_row(key),
             };
             empty &= !owned_slots.as_ref().is_none_or(is_owned);
-            Ok(if empty { Scan::On } else { Scan::Stop })
+            Ok(if empty { Scan::Continue } else { Scan::Stop })
         })?;
     }
     Ok(empty)

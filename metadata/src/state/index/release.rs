@@ -233,7 +233,7 @@ fn first_keys(
             return Ok(Scan::Stop);
         }
         found.push(key.to_vec());
-        Ok(Scan::On)
+        Ok(Scan::Continue)
     })?;
     Ok(found)
 }

@@ -43,19 +43,19 @@ pub(super) fn find(
         if let Some((bucket, key)) = keys::parse_version(at).filter(|_| is_owned) {
             let VersionRow { attributes, manifest } = VersionRow::decode(value)?;
             // Nobody else has the key of such an object.
-            let is_customers =
+            let is_sse_c =
                 attributes.encryption.is_some_and(|encryption| encryption.kind == EncryptionKind::Customer);
             if let Body::Extents(extents) = manifest.body
                 && let [extent] = extents[..]
                 && extent.bytes <= bytes_max
-                && !is_customers
+                && !is_sse_c
             {
                 let key =
                     ObjectKey::new(&key).map_err(|_| TableError::Corrupt("invalid version key".into()))?;
                 small.push(Repackable { bucket, key, id: attributes.id, extent });
             }
         }
-        Ok(Scan::On)
+        Ok(Scan::Continue)
     })?;
     let mut page = RepackPage { candidates: Vec::new(), after: last.filter(|_| more) };
     for object in small {

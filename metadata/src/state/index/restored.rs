@@ -3,7 +3,7 @@
 //! Shards that were moved between the backup and the loss are where the restored map does not look for them. What was written since has no
 //! row, and is told apart from what the table had let go when it was backed up.
 
-use super::outcome::outcome_without_row;
+use super::outcome::state_without_row;
 use super::secondary_index;
 use crate::state::rows;
 use crate::table::{Space, Table, TableError, TableMut};
@@ -23,5 +23,5 @@ pub fn relocate(
 
 /// Whether a stripe without a row was given up or let go before the state was backed up, so that it is garbage and not news.
 pub fn was_decided(table: &dyn Table, stripe: StripeId) -> Result<bool, TableError> {
-    Ok(outcome_without_row(&rows::leases(table)?, stripe) == StripeState::Garbage)
+    Ok(state_without_row(&rows::leases(table)?, stripe) == StripeState::Garbage)
 }

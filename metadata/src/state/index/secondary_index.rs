@@ -167,7 +167,7 @@ fn scan_selectors(
     (after, upto): (Option<StripeId>, Option<StripeId>),
     per_selector: usize,
 ) -> Result<StripePage<(StripeId, StripeSelector)>, TableError> {
-    let (mut found, mut left_at, mut at): (Vec<(StripeId, StripeSelector)>, _, _) = (Vec::new(), None, 0);
+    let (mut found, mut cutoff, mut at): (Vec<(StripeId, StripeSelector)>, _, _) = (Vec::new(), None, 0);
     while let Some(selector) = selectors.get(at).copied() {
         let mut start = keys::stripe_index(selector, after);
         if after.is_some() {
@@ -175,28 +175,28 @@ fn scan_selectors(
         }
         let (mut count, mut next) = (0, selectors.len());
         table.scan(Space::State, &start, &mut |key, _| {
-            let Some((of, stripe)) = keys::parse_stripe_index(key) else { return Ok(Scan::Stop) };
-            if of != selector {
+            let Some((entry_selector, stripe)) = keys::parse_stripe_index(key) else { return Ok(Scan::Stop) };
+            if entry_selector != selector {
                 // Selectors without stripes are skipped, however many they are.
-                next = selectors.partition_point(|selector| *selector < of).max(at + 1);
+                next = selectors.partition_point(|selector| *selector < entry_selector).max(at + 1);
                 return Ok(Scan::Stop);
             }
             next = at + 1;
-            if left_at.or(upto).is_some_and(|end| stripe > end) {
+            if cutoff.or(upto).is_some_and(|end| stripe > end) {
                 return Ok(Scan::Stop);
             }
             if count == per_selector {
-                left_at = found.last().map(|(stripe, _)| *stripe);
+                cutoff = found.last().map(|(stripe, _)| *stripe);
                 return Ok(Scan::Stop);
             }
             found.push((stripe, selector));
             count += 1;
-            Ok(Scan::On)
+            Ok(Scan::Continue)
         })?;
         at = next;
     }
-    found.retain(|(stripe, _)| left_at.is_none_or(|end| *stripe <= end));
-    Ok(StripePage { items: found, up_to: left_at })
+    found.retain(|(stripe, _)| cutoff.is_none_or(|end| *stripe <= end));
+    Ok(StripePage { items: found, up_to: cutoff })
 }
 
 /// Whether the lists name exactly the rows that are there, as far as there are lists.
@@ -209,11 +209,11 @@ pub fn is_stripe_index_consistent(table: &dyn Table) -> Result<bool, TableError>
         expected.extend(
             selectors_of(&row).into_iter().map(|selector| keys::stripe_index(selector, Some(row.id))),
         );
-        Ok(Scan::On)
+        Ok(Scan::Continue)
     })?;
     rows::scan_prefix(table, Space::State, &[tag::STRIPE_INDEX], &[tag::STRIPE_INDEX], &mut |key, _| {
         found.push(key.to_vec());
-        Ok(Scan::On)
+        Ok(Scan::Continue)
     })?;
     expected.sort_unstable();
     Ok(if upto.is_none() { found == expected } else { found.iter().all(|key| expected.contains(key)) })

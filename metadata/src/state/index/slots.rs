@@ -45,8 +45,8 @@ impl SlotMap {
 
     /// The same, of a row among the uploads.
     pub(super) fn owns_upload(&self, row: &[u8]) -> bool {
-        let place = keys::bucket_of_upload(row).zip(keys::parse_upload(row));
-        place.is_none_or(|(bucket, (key, _))| self.owns_key(bucket, &key))
+        let parsed = keys::bucket_of_upload(row).zip(keys::parse_upload(row));
+        parsed.is_none_or(|(bucket, (key, _))| self.owns_key(bucket, &key))
     }
 }
 

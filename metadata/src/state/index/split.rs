@@ -118,8 +118,8 @@ pub fn group_of_tables(table: &dyn Table) -> Result<MetaGroupId, TableError> {
 
 /// Whether all is known of the keys that leave for this group.
 pub fn is_leaving_counted(table: &dyn Table, child: MetaGroupId) -> Result<bool, TableError> {
-    let leaves = LeavingKeys::load(table)?.is_some_and(|leaving| leaving.child == child);
-    Ok(leaves && leaving::is_counted(table)?)
+    let is_for_child = LeavingKeys::load(table)?.is_some_and(|leaving| leaving.child == child);
+    Ok(is_for_child && leaving::is_counted(table)?)
 }
 
 /// Whether the group knows this division, and has none but its own rows.
@@ -170,7 +170,7 @@ fn foreign_rows(
         if !is_owned(key) {
             found.push((key.to_vec(), value.to_vec()));
         }
-        Ok(Scan::On)
+        Ok(Scan::Continue)
     })?;
     Ok((found, last.filter(|_| more)))
 }

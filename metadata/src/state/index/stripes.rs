@@ -142,14 +142,14 @@ pub(super) fn moved_since(
         // Skips from epoch to epoch: each seek finds the group's moves of one, or else the next that has any.
         let mut next = None;
         table.scan(Space::State, &keys::moves(at, Some(group), None), &mut |key, value| {
-            let Some((epoch, of, index)) = keys::parse_move(key) else { return Ok(Scan::Stop) };
-            if epoch != at || of != group {
+            let Some((epoch, move_group, index)) = keys::parse_move(key) else { return Ok(Scan::Stop) };
+            if epoch != at || move_group != group {
                 next = Some(epoch);
                 return Ok(Scan::Stop);
             }
             let (from, to): (TargetId, TargetId) = rows::decode(value)?;
             moved.entry(index).or_insert((from, to)).1 = to;
-            Ok(Scan::On)
+            Ok(Scan::Continue)
         })?;
         at = match next {
             Some(epoch) => epoch.max(Epoch(at.0 + 1)),

@@ -51,7 +51,7 @@ impl CountProgress {
     }
 }
 
-fn counted(table: &dyn Table) -> Result<Option<CountProgress>, TableError> {
+fn count_progress(table: &dyn Table) -> Result<Option<CountProgress>, TableError> {
     progress_with_tag(table, tag::COUNT_PROGRESS)
 }
 
@@ -65,7 +65,7 @@ fn all_usage(table: &dyn Table, tag: u8) -> Result<Vec<(BucketId, BucketUsage)>,
     rows::scan_prefix(table, Space::State, &[tag], &[tag], &mut |key, value| {
         let number = key.get(1..).and_then(|number| number.first_chunk()).copied().map(u64::from_be_bytes);
         found.push((BucketId(number.unwrap_or(0)), rows::decode(value)?));
-        Ok(Scan::On)
+        Ok(Scan::Continue)
     })?;
     Ok(found)
 }
@@ -78,7 +78,7 @@ pub fn object_count(table: &dyn Table) -> Result<u64, TableError> {
 
 /// Whether all rows are counted.
 pub fn is_usage_counted(table: &dyn Table) -> Result<bool, TableError> {
-    Ok(counted(table)? == Some(CountProgress::All))
+    Ok(count_progress(table)? == Some(CountProgress::All))
 }
 
 fn load(table: &dyn Table, bucket: BucketId) -> Result<BucketUsage, TableError> {
@@ -116,7 +116,7 @@ pub(super) fn record_change(
         return Ok(());
     }
     leaving::record_change(table, bucket, row, before, after)?;
-    if !counted(table)?.is_some_and(|counted| counted.covers(row)) {
+    if !count_progress(table)?.is_some_and(|counted| counted.covers(row)) {
         return Ok(());
     }
     change(table, bucket, before, after)
@@ -130,7 +130,7 @@ pub(super) fn record_move(
     bytes: u64,
 ) -> Result<(), TableError> {
     leaving::record_move(table, bucket, [from, to], bytes)?;
-    let Some(counted) = counted(table)? else { return Ok(()) };
+    let Some(counted) = count_progress(table)? else { return Ok(()) };
     let (was_counted, is_counted) =
         (counted.covers(UsageRow::Version(from)), counted.covers(UsageRow::Version(to)));
     let usage = |counts: bool| if counts { Usage::object(bytes) } else { Usage::default() };
@@ -148,12 +148,12 @@ pub(super) fn check_quota(
     before: Usage,
     after: Usage,
 ) -> Result<Result<(), IndexRejection>, TableError> {
-    let BucketUsage { used, share: QuotaShare { objects: object_count, bytes }, .. } = load(table, bucket)?;
-    let (added, then) = (after.minus(before), used.plus(after).minus(before));
+    let BucketUsage { used, share: QuotaShare { objects, bytes }, .. } = load(table, bucket)?;
+    let (added, total) = (after.minus(before), used.plus(after).minus(before));
     let exceeds =
-        |added: u64, then: u64, limit: Option<u64>| added > 0 && limit.is_some_and(|limit| then > limit);
+        |added: u64, total: u64, limit: Option<u64>| added > 0 && limit.is_some_and(|limit| total > limit);
     let is_rejected =
-        exceeds(added.objects, then.objects, object_count) || exceeds(added.bytes, then.bytes, bytes);
+        exceeds(added.objects, total.objects, objects) || exceeds(added.bytes, total.bytes, bytes);
     Ok(if is_rejected { Err(IndexRejection::QuotaExceeded(added)) } else { Ok(()) })
 }
 
@@ -164,7 +164,8 @@ pub(super) fn set_share(
     revision: u64,
     shares: &[(MetaGroupId, QuotaShare)],
 ) -> Result<(), TableError> {
-    let share = shares.iter().find(|(of, _)| *of == group.head.group).map(|(_, share)| *share);
+    let share =
+        shares.iter().find(|(share_group, _)| *share_group == group.head.group).map(|(_, share)| *share);
     let known = load(group.table, bucket)?;
     save(group.table, bucket, &BucketUsage { share: share.unwrap_or_default(), revision, ..known })
 }
@@ -191,7 +192,7 @@ pub(super) fn parts_bytes(table: &dyn Table, upload: UploadId) -> Result<(u64, u
     rows::scan_prefix(table, Space::Parts, &prefix, &prefix, &mut |_, value| {
         bytes = bytes.saturating_add(rows::decode_head::<PartHead>(value)?.size);
         rows += 1;
-        Ok(Scan::On)
+        Ok(Scan::Continue)
     })?;
     Ok((bytes, rows))
 }
@@ -201,7 +202,7 @@ pub(super) fn backfill(group: &mut IndexTxn<'_>, limit: u32) -> Result<IndexRepl
     let limit = (limit as usize).clamp(1, STRIPES_MAX);
     let owned_slots = slots::ownership_filter(group.table)?;
     let is_owned_row = |row: UsageRow<'_>| is_owned(owned_slots.as_ref(), row);
-    let (found, upto) = match counted(group.table)? {
+    let (found, upto) = match count_progress(group.table)? {
         None => count_versions(group.table, &[], limit, &is_owned_row)?,
         Some(CountProgress::Versions(upto)) => {
             count_versions(group.table, &successor(upto), limit, &is_owned_row)?
@@ -258,7 +259,7 @@ fn count_versions(
             add(&mut sums, bucket, Usage::object(VersionRow::decode_head(value)?.1.size));
         }
         (last, rows) = (key.to_vec(), rows + 1);
-        Ok(Scan::On)
+        Ok(Scan::Continue)
     })?;
     Ok((sums, if is_end { CountProgress::Uploads(Vec::new()) } else { CountProgress::Versions(last) }))
 }
@@ -285,7 +286,7 @@ fn count_uploads(
         add(&mut sums, bucket, Usage::parts(bytes));
         left = left.saturating_sub(1 + rows);
         last = key.to_vec();
-        Ok(Scan::On)
+        Ok(Scan::Continue)
     })?;
     Ok((sums, if is_end { CountProgress::All } else { CountProgress::Uploads(last) }))
 }
@@ -293,7 +294,7 @@ fn count_uploads(
 /// Whether the counts are what a look at all rows gives, as far as they are counted.
 #[cfg(any(test, feature = "fuzzing"))]
 pub fn is_usage_consistent(table: &dyn Table) -> Result<bool, TableError> {
-    let Some(counted) = counted(table)? else { return Ok(true) };
+    let Some(counted) = count_progress(table)? else { return Ok(true) };
     let owned_slots = slots::ownership_filter(table)?;
     let counts = |row: UsageRow<'_>| counted.covers(row) && is_owned(owned_slots.as_ref(), row);
     let (mut expected, mut found) = (Sums::new(), Sums::new());
@@ -301,19 +302,19 @@ pub fn is_usage_consistent(table: &dyn Table) -> Result<bool, TableError> {
         if let Some(bucket) = keys::bucket_of_version(key).filter(|_| counts(UsageRow::Version(key))) {
             add(&mut expected, bucket, Usage::object(VersionRow::decode(value)?.manifest.size));
         }
-        Ok(Scan::On)
+        Ok(Scan::Continue)
     })?;
     rows::scan_prefix(table, Space::Uploads, &[upload_tag::OPEN], &[], &mut |key, _| {
         let parsed = keys::parse_upload(key).zip(keys::bucket_of_upload(key));
         if let Some(((_, upload), bucket)) = parsed.filter(|_| counts(UsageRow::Upload(key))) {
             add(&mut expected, bucket, Usage::parts(parts_bytes(table, upload)?.0));
         }
-        Ok(Scan::On)
+        Ok(Scan::Continue)
     })?;
     rows::scan_prefix(table, Space::State, &[tag::USAGE], &[tag::USAGE], &mut |key, value| {
         let number = key.get(1..).and_then(|number| number.first_chunk()).copied().map(u64::from_be_bytes);
         found.insert(BucketId(number.unwrap_or(0)), rows::decode::<BucketUsage>(value)?.used);
-        Ok(Scan::On)
+        Ok(Scan::Continue)
     })?;
     for sums in [&mut expected, &mut found] {
         sums.retain(|_, usage| *usage != Usage::default());

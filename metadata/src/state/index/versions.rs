@@ -154,16 +154,18 @@ fn add(
     row: VersionRow,
     is_marker: bool,
 ) -> Result<VersionId, TableError> {
-    let keeps = new.versioning == Versioning::Enabled;
+    let is_versioned = new.versioning == Versioning::Enabled;
     let order = prior.newest.as_ref().map_or(0, |newest| newest.row.attributes.id.order.saturating_add(1));
-    let nonce = if keeps { new.nonce.max(1) } else { 0 };
+    let nonce = if is_versioned { new.nonce.max(1) } else { 0 };
     let version = VersionId { order: order.max(group.at_index), nonce };
 
     if let Some(null) = prior.null {
         unlink(group, id, object, null)?;
     }
     match prior.newest {
-        Some(newest) if !keeps && newest.row.attributes.id.is_null() => unlink(group, id, object, newest)?,
+        Some(newest) if !is_versioned && newest.row.attributes.id.is_null() => {
+            unlink(group, id, object, newest)?
+        }
         Some(FoundVersion { row: newest, is_current }) => {
             if is_current {
                 let [from, to] = [true, false].map(|is_current| newest.key_at(object, is_current));
@@ -204,19 +206,19 @@ pub(super) fn delete(
     let found = find(group.table, object, version)?.filter(|found| version.is_some() || found.is_current);
     reject!(check_conditions(group, object, conditions, found.as_ref())?);
 
-    let is_for_ever = version.is_some() || marker.versioning == Versioning::Off;
-    let removed = if is_for_ever {
+    let is_permanent = version.is_some() || marker.versioning == Versioning::Off;
+    let removed = if is_permanent {
         let Some(found) = found else {
             return Ok(Ok(IndexDone::VersionDeleted { id: None, is_marker: false }));
         };
         reject!(check_lock(group, &found.row.attributes, bypass)?);
         let attributes = &found.row.attributes;
-        let reported = (attributes.id, attributes.is_marker);
+        let deleted = (attributes.id, attributes.is_marker);
         if let Some(notification) = &marker.notification {
             events::enqueue(group, notification.clone(), object, attributes, &found.row.manifest)?;
         }
         remove(group, id, object, found)?;
-        reported
+        deleted
     } else {
         let before = reject!(prior_versions(group, object, marker.versioning)?);
         let manifest = marker_manifest(id, deleted_ms);
@@ -319,7 +321,7 @@ fn is_only_version(table: &dyn Table, (bucket, key): ObjectPath<'_>) -> Result<b
     count += u32::from(table.get(Space::Objects, &keys::object(bucket, key.as_str()))?.is_some());
     rows::scan_prefix(table, Space::Objects, &prefix, &prefix, &mut |_, _| {
         count += 1;
-        Ok(if count > 1 { Scan::Stop } else { Scan::On })
+        Ok(if count > 1 { Scan::Stop } else { Scan::Continue })
     })?;
     Ok(count <= 1)
 }

@@ -261,12 +261,12 @@ fn placement_group_count_is_limited_by_level() {
     group_0.run(ClusterCommand::RaiseLevel { level: Level(2) }).unwrap();
     group_0.run(ClusterCommand::Bootstrap { cluster, index_groups: 1, root: None }).unwrap();
     group_0.register(1, &[1]).unwrap();
-    let lay = |count| ClusterCommand::BuildGroups { count: Some(count) };
-    assert_eq!(group_0.run(lay(16_385)), Err(ClusterRejection::GroupCount));
+    let build = |count| ClusterCommand::BuildGroups { count: Some(count) };
+    assert_eq!(group_0.run(build(16_385)), Err(ClusterRejection::GroupCount));
     group_0.run(ClusterCommand::RaiseLevel { level: Level(3) }).unwrap();
-    assert_eq!(group_0.run(lay(131_073)), Err(ClusterRejection::GroupCount));
-    assert_eq!(group_0.run(lay(0)), Err(ClusterRejection::GroupCount));
-    group_0.run(lay(16_385)).unwrap();
+    assert_eq!(group_0.run(build(131_073)), Err(ClusterRejection::GroupCount));
+    assert_eq!(group_0.run(build(0)), Err(ClusterRejection::GroupCount));
+    group_0.run(build(16_385)).unwrap();
     assert_eq!(cluster_map(&group_0.table).unwrap().groups.len(), 16_385);
 }
 

@@ -11,7 +11,7 @@ fn stripe_id(lease: u64, counter: u64) -> StripeId {
     StripeId { meta_group: GROUP, lease: LeaseId(lease), counter }
 }
 
-fn outcomes(replica: &Replica, stripes: &[StripeId]) -> Vec<StripeState> {
+fn stripe_states(replica: &Replica, stripes: &[StripeId]) -> Vec<StripeState> {
     match replica.query(&IndexQuery::StripeStates { stripes: stripes.to_vec() }) {
         IndexResponse::StripeStates(dispositions) => dispositions,
         other => panic!("{other:?}"),
@@ -26,15 +26,15 @@ fn stripe_is_gone_only_when_no_commit_can_reference_it() {
     if let IndexCommand::PutObject { stripes, .. } = &mut put {
         stripes[0].overrides = vec![shard_override];
     }
-    let named = StripeState::Referenced { group: GroupId(0), overrides: vec![shard_override] };
+    let referenced = StripeState::Referenced { group: GroupId(0), overrides: vec![shard_override] };
     assert_eq!(
-        outcomes(&replica, &[stripe_id(1, 3000), stripe_id(1, 1)]),
+        stripe_states(&replica, &[stripe_id(1, 3000), stripe_id(1, 1)]),
         [StripeState::Undecided, StripeState::Undecided]
     );
     replica.run(id(1, 3), put).unwrap();
     assert_eq!(
-        outcomes(&replica, &[stripe_id(1, 3000), stripe_id(1, 1)]),
-        [named.clone(), StripeState::Undecided]
+        stripe_states(&replica, &[stripe_id(1, 3000), stripe_id(1, 1)]),
+        [referenced.clone(), StripeState::Undecided]
     );
 
     // Everything below 4000 is decided: what has no row by now gets none any more.
@@ -42,7 +42,10 @@ fn stripe_is_gone_only_when_no_commit_can_reference_it() {
     let queried =
         [stripe_id(1, 3000), stripe_id(1, 2999), stripe_id(1, 3999), stripe_id(1, 4000), stripe_id(2, 1)];
     let (open, gone) = (StripeState::Undecided, StripeState::Garbage);
-    assert_eq!(outcomes(&replica, &queried), [named.clone(), gone.clone(), gone.clone(), open.clone(), open]);
+    assert_eq!(
+        stripe_states(&replica, &queried),
+        [referenced.clone(), gone.clone(), gone.clone(), open.clone(), open]
+    );
     let late = put_command(id(1, 5), "l", 5, etag(1), Precondition::None);
     let IndexCommand::PutObject { bucket, key, precondition, mut manifest, mut stripes } = late else {
         panic!()
@@ -54,9 +57,9 @@ fn stripe_is_gone_only_when_no_commit_can_reference_it() {
 
     // Replaced: its row stays for as long as somebody may read it.
     replica.run(id(1, 6), delete_command("k")).unwrap();
-    assert_eq!(outcomes(&replica, &[stripe_id(1, 3000)]), [named]);
+    assert_eq!(stripe_states(&replica, &[stripe_id(1, 3000)]), [referenced]);
     replica.release_all();
-    assert_eq!(outcomes(&replica, &[stripe_id(1, 3000)]), [gone]);
+    assert_eq!(stripe_states(&replica, &[stripe_id(1, 3000)]), [gone]);
 }
 
 #[test]
@@ -64,14 +67,14 @@ fn ended_lease_decides_its_stripes_and_unknown_stripes_are_not_gone() {
     let mut replica = Replica::new();
     replica.run(id(1, 3), put_command(id(1, 3), "k", 5, etag(1), Precondition::None)).unwrap();
     replica.fence(Fence::LeaseEnded(LeaseId(1)));
-    let named = StripeState::Referenced { group: GroupId(0), overrides: Vec::new() };
+    let referenced = StripeState::Referenced { group: GroupId(0), overrides: Vec::new() };
     let queried = [stripe_id(1, 3000), stripe_id(1, u64::MAX), stripe_id(2, 1), stripe_id(3, 1)];
     assert_eq!(
-        outcomes(&replica, &queried),
-        [named, StripeState::Garbage, StripeState::Undecided, StripeState::Unknown]
+        stripe_states(&replica, &queried),
+        [referenced, StripeState::Garbage, StripeState::Undecided, StripeState::Unknown]
     );
     let elsewhere = StripeId { meta_group: MetaGroupId(2), ..stripe_id(1, 1) };
-    assert_eq!(outcomes(&replica, &[elsewhere]), [StripeState::Unknown], "another group's");
+    assert_eq!(stripe_states(&replica, &[elsewhere]), [StripeState::Unknown], "another group's");
     // So many leases come and go that the first are forgotten: their stripes are gone all the same.
     for lease in 3..200 {
         replica.fence(Fence::LeaseGranted(LeaseId(lease)));
@@ -79,26 +82,30 @@ fn ended_lease_decides_its_stripes_and_unknown_stripes_are_not_gone() {
     }
     replica.release_all();
     assert_eq!(
-        outcomes(&replica, &[stripe_id(3, 1), stripe_id(1, 1), stripe_id(2, 1)]),
+        stripe_states(&replica, &[stripe_id(3, 1), stripe_id(1, 1), stripe_id(2, 1)]),
         [StripeState::Garbage, StripeState::Garbage, StripeState::Undecided]
     );
-    assert_eq!(outcomes(&replica, &[stripe_id(200, 1)]), [StripeState::Unknown]);
+    assert_eq!(stripe_states(&replica, &[stripe_id(200, 1)]), [StripeState::Unknown]);
 }
 
 #[test]
 fn bootstrap_mark_is_replaced_only_by_compare_and_swap() {
     let mut group_0 = GroupZero::new();
-    let bootstrap = |group_0: &GroupZero| query_cluster(&group_0.table).unwrap().bootstrap;
+    let bootstrap = |group_0: &GroupZero| query_cluster(&group_0.table).unwrap().state_mark;
     assert_eq!(bootstrap(&group_0), None);
     let [first, second, all] =
         [(1, false), (2, false), (1, true)].map(|(mark, adopts_all)| StateMark { mark, adopts_all });
-    let mut found =
+    let mut set_mark =
         |replaces, bootstrap| group_0.run(ClusterCommand::SetStateMark { replaces, state_mark: bootstrap });
-    assert_eq!(found(None, first), Ok(ClusterDone::StateMark(first)));
-    assert_eq!(found(None, second), Ok(ClusterDone::StateMark(first)), "one of several that come together");
-    assert_eq!(found(Some(9), second), Ok(ClusterDone::StateMark(first)));
-    assert_eq!(found(Some(1), all), Ok(ClusterDone::StateMark(all)));
-    assert_eq!(found(Some(1), second), Ok(ClusterDone::StateMark(second)));
+    assert_eq!(set_mark(None, first), Ok(ClusterDone::StateMark(first)));
+    assert_eq!(
+        set_mark(None, second),
+        Ok(ClusterDone::StateMark(first)),
+        "one of several that come together"
+    );
+    assert_eq!(set_mark(Some(9), second), Ok(ClusterDone::StateMark(first)));
+    assert_eq!(set_mark(Some(1), all), Ok(ClusterDone::StateMark(all)));
+    assert_eq!(set_mark(Some(1), second), Ok(ClusterDone::StateMark(second)));
     assert_eq!(bootstrap(&group_0), Some(second));
 }
 

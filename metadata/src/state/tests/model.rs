@@ -362,14 +362,14 @@ impl Harness {
 /// The envelopes that a run of operations sends, in order, with the fences and watermarks between them.
 pub(super) fn replay(ops: &[Op]) -> Replica {
     let (replica, model) = (Replica::new(), Model::default());
-    let mut trial = Harness { replica, model, sent: Vec::new(), uploads: Vec::new(), next: 0 };
+    let mut harness = Harness { replica, model, sent: Vec::new(), uploads: Vec::new(), next: 0 };
     for op in ops {
-        trial.step(op);
-        assert!(is_usage_consistent(&trial.replica.table).unwrap(), "after {op:?}");
+        harness.step(op);
+        assert!(is_usage_consistent(&harness.replica.table).unwrap(), "after {op:?}");
     }
-    trial.assert_same_objects();
-    trial.release_and_check();
-    trial.replica
+    harness.assert_same_objects();
+    harness.release_and_check();
+    harness.replica
 }
 
 proptest! {

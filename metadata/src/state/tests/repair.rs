@@ -84,22 +84,22 @@ fn slot_is_repaired_only_by_report_from_move_epoch_or_later() {
     group_0.register(5, &[next.0]).unwrap();
     let moved = map(&group_0);
     let slots = moving(&moved, next);
-    let whole = |epoch, target, slots: &[(GroupId, ShardIndex)]| ClusterCommand::SlotsRepaired {
+    let repaired = |epoch, target, slots: &[(GroupId, ShardIndex)]| ClusterCommand::SlotsRepaired {
         target,
         epoch,
         slots: slots.to_vec(),
     };
     let early = Epoch(moved.epoch.0 - 1);
     for no_op in [
-        whole(early, next, &slots),
-        whole(moved.epoch, TargetId(6), &slots),
-        whole(moved.epoch, next, &[(GroupId(99), ShardIndex::new(0).unwrap())]),
+        repaired(early, next, &slots),
+        repaired(moved.epoch, TargetId(6), &slots),
+        repaired(moved.epoch, next, &[(GroupId(99), ShardIndex::new(0).unwrap())]),
     ] {
         assert_eq!(group_0.run(no_op), Ok(ClusterDone::Epoch(moved.epoch)));
     }
     let state = |node, state| ClusterCommand::SetNodeState { node: NodeId(node), state };
     group_0.run(state(9, NodeState::Down)).unwrap();
-    group_0.run(whole(moved.epoch, next, &slots[..10])).unwrap();
+    group_0.run(repaired(moved.epoch, next, &slots[..10])).unwrap();
     assert_eq!(moving(&map(&group_0), next), slots[10..]);
 
     // The others move away and back: what was found before that says nothing about them any more.
@@ -108,9 +108,9 @@ fn slot_is_repaired_only_by_report_from_move_epoch_or_later() {
     let back = map(&group_0);
     let again = moving(&back, next);
     assert!(!again.is_empty());
-    group_0.run(whole(moved.epoch, next, &slots)).unwrap();
+    group_0.run(repaired(moved.epoch, next, &slots)).unwrap();
     assert_eq!(moving(&map(&group_0), next), again);
-    group_0.run(whole(back.epoch, next, &again)).unwrap();
+    group_0.run(repaired(back.epoch, next, &again)).unwrap();
     assert_eq!(moving(&map(&group_0), next), []);
 }
 

@@ -144,11 +144,11 @@ fn upload_with_many_parts_is_counted_in_its_own_step() {
 
 #[test]
 fn quota_allocation_needs_latest_revision_and_is_removed_with_bucket() {
-    let mut zero = GroupZero::new();
+    let mut group_0 = GroupZero::new();
     let mut replica = empty_replica(GROUP);
     let name = BucketName::new("photos").unwrap();
     let create = ClusterCommand::CreateBucket { name, owner: "root".into(), created_ms: 1 };
-    let Ok(ClusterDone::Bucket(bucket)) = zero.run(create) else { panic!("no bucket") };
+    let Ok(ClusterDone::Bucket(bucket)) = group_0.run(create) else { panic!("no bucket") };
     let bucket = bucket.id;
     let allocate_quota = |quota, bucket, revision, bytes| {
         let share = QuotaShare { objects: None, bytes: Some(bytes) };
@@ -159,19 +159,19 @@ fn quota_allocation_needs_latest_revision_and_is_removed_with_bucket() {
     for quota in [old, new] {
         let (name, text) = (Quota::BUCKET_DOCUMENT.to_owned(), Some(quota.to_string()));
         let change = BucketChange::Document { name, text };
-        zero.run(ClusterCommand::ChangeBucket { bucket, change }).unwrap();
+        group_0.run(ClusterCommand::ChangeBucket { bucket, change }).unwrap();
     }
     let allocate = |bucket, revision, bytes| allocate_quota(new, bucket, revision, bytes);
     assert_eq!(
-        zero.run(allocate_quota(old, bucket, 0, 100)),
+        group_0.run(allocate_quota(old, bucket, 0, 100)),
         Err(ClusterRejection::QuotaChanged),
         "it was lowered"
     );
-    assert_eq!(zero.run(allocate(bucket, 0, 5)), Ok(ClusterDone::Done));
-    assert_eq!(zero.run(allocate(bucket, 0, 50)), Err(ClusterRejection::QuotaChanged));
-    assert_eq!(zero.run(allocate(bucket, 1, 6)), Ok(ClusterDone::Done));
-    assert_eq!(zero.run(allocate(BucketId(99), 0, 5)), Err(ClusterRejection::NoSuchBucket));
-    zero.apply_fences(GROUP, &mut replica);
+    assert_eq!(group_0.run(allocate(bucket, 0, 5)), Ok(ClusterDone::Done));
+    assert_eq!(group_0.run(allocate(bucket, 0, 50)), Err(ClusterRejection::QuotaChanged));
+    assert_eq!(group_0.run(allocate(bucket, 1, 6)), Ok(ClusterDone::Done));
+    assert_eq!(group_0.run(allocate(BucketId(99), 0, 5)), Err(ClusterRejection::NoSuchBucket));
+    group_0.apply_fences(GROUP, &mut replica);
     replica.count(u32::MAX);
     let known = |replica: &Replica| match replica.query(&IndexQuery::Usage { buckets: vec![bucket] }) {
         IndexResponse::Usage(Some(usage)) => (usage[0].revision, usage[0].share.bytes),
@@ -179,37 +179,37 @@ fn quota_allocation_needs_latest_revision_and_is_removed_with_bucket() {
     };
     assert_eq!(known(&replica), (2, Some(6)));
 
-    let Ok(ClusterDone::Closing { round }) = zero.run(ClusterCommand::CloseBucket { bucket }) else {
+    let Ok(ClusterDone::Closing { round }) = group_0.run(ClusterCommand::CloseBucket { bucket }) else {
         panic!()
     };
-    zero.run(ClusterCommand::FinishCloseBucket { bucket, round, empty: true }).unwrap();
-    zero.apply_fences(GROUP, &mut replica);
+    group_0.run(ClusterCommand::FinishCloseBucket { bucket, round, empty: true }).unwrap();
+    group_0.apply_fences(GROUP, &mut replica);
     assert_eq!(known(&replica), (0, None));
 }
 
 #[test]
 fn user_bucket_quota_is_enforced_and_not_inherited() {
-    let mut zero = GroupZero::new();
+    let mut group_0 = GroupZero::new();
     let user = || {
         let [access_key, secret_key, display_name] = ["eve", "secret", "eve"].map(str::to_owned);
         User { access_key, secret_key, display_name, enabled: true, root: false }
     };
-    zero.run(ClusterCommand::PutUser { user: user() }).unwrap();
+    group_0.run(ClusterCommand::PutUser { user: user() }).unwrap();
     let quota = Quota { buckets: Some(1), ..Quota::default() };
     let documents = vec![(Quota::user_document("eve"), Some(quota.to_string()))];
     let change = IdentityChange { documents, ..IdentityChange::default() };
-    zero.run(ClusterCommand::ChangeIdentities { change }).unwrap();
-    let create = |zero: &mut GroupZero, name: &str| {
+    group_0.run(ClusterCommand::ChangeIdentities { change }).unwrap();
+    let create = |group_0: &mut GroupZero, name: &str| {
         let name = BucketName::new(name).unwrap();
-        zero.run(ClusterCommand::CreateBucket { name, owner: "eve".into(), created_ms: 1 })
+        group_0.run(ClusterCommand::CreateBucket { name, owner: "eve".into(), created_ms: 1 })
     };
-    create(&mut zero, "one").unwrap();
-    assert_eq!(create(&mut zero, "two"), Err(ClusterRejection::TooManyBuckets));
-    zero.run(ClusterCommand::RemoveUser { access_key: "eve".into() }).unwrap();
-    zero.run(ClusterCommand::PutUser { user: user() }).unwrap();
+    create(&mut group_0, "one").unwrap();
+    assert_eq!(create(&mut group_0, "two"), Err(ClusterRejection::TooManyBuckets));
+    group_0.run(ClusterCommand::RemoveUser { access_key: "eve".into() }).unwrap();
+    group_0.run(ClusterCommand::PutUser { user: user() }).unwrap();
     let quotas = |identities: &Identities| Quota::user_quotas(identities).count();
-    assert_eq!(quotas(&cluster_config(&zero.table).unwrap().identities), 0);
+    assert_eq!(quotas(&cluster_config(&group_0.table).unwrap().identities), 0);
     for name in ["two", "three"] {
-        create(&mut zero, name).unwrap();
+        create(&mut group_0, name).unwrap();
     }
 }

@@ -162,12 +162,12 @@ impl Model {
                 let at = at.filter(|at| version.is_some() || !self.keys[name][*at].attributes.is_marker);
                 let found = at.map(|at| &self.keys[name][at]);
                 satisfies(found, &conditions.object)?;
-                let is = |requested: Option<u64>, value: fn(&Version) -> u64| {
+                let matches_condition = |requested: Option<u64>, value: fn(&Version) -> u64| {
                     requested.is_none() || found.is_none() || requested == found.map(value)
                 };
                 let is_only_version = self.keys.get(name).is_none_or(|versions| versions.len() < 2);
-                if !is(conditions.size, |version| version.size)
-                    || !is(conditions.modified_s, |version| version.modified_ms / 1000)
+                if !matches_condition(conditions.size, |version| version.size)
+                    || !matches_condition(conditions.modified_s, |version| version.modified_ms / 1000)
                     || (conditions.is_only_version && !is_only_version)
                     || (conditions.is_noncurrent && at.is_none_or(|at| at == 0))
                     || conditions
@@ -358,7 +358,7 @@ impl Model {
 
     /// As a listing shows them all.
     fn entries(&self) -> Vec<VersionListEntry> {
-        let of_key = |(name, versions): (&String, &Vec<Version>)| {
+        let key_entries = |(name, versions): (&String, &Vec<Version>)| {
             let entry = |(at, version): (usize, &Version)| {
                 // Lists do not tell who may use it.
                 let mut attributes = version.attributes.clone();
@@ -376,12 +376,12 @@ impl Model {
             };
             versions.iter().enumerate().map(entry).collect::<Vec<_>>()
         };
-        self.keys.iter().flat_map(of_key).collect()
+        self.keys.iter().flat_map(key_entries).collect()
     }
 }
 
 fn satisfies(existing: Option<&Version>, precondition: &Precondition) -> Result<(), IndexRejection> {
-    let (holds, needs_one) = match precondition {
+    let (holds, requires_object) = match precondition {
         Precondition::None => (true, false),
         Precondition::Absent => (existing.is_none(), false),
         Precondition::Present => (existing.is_some(), true),
@@ -392,7 +392,7 @@ fn satisfies(existing: Option<&Version>, precondition: &Precondition) -> Result<
     };
     match (holds, existing) {
         (true, _) => Ok(()),
-        (false, None) if needs_one => Err(IndexRejection::NoSuchKey),
+        (false, None) if requires_object => Err(IndexRejection::NoSuchKey),
         (false, _) => Err(IndexRejection::PreconditionFailed),
     }
 }
@@ -613,14 +613,14 @@ impl Harness {
 
     /// No version, the null one, one of the newest, or one that is gone.
     fn pick_version(&self, name: &str, which: usize) -> Option<VersionRef> {
-        let from_manifest = |version: &Version| VersionRef::Id(version.attributes.id);
+        let version_ref = |version: &Version| VersionRef::Id(version.attributes.id);
         match which {
             0 | 1 => None,
             2 => Some(VersionRef::Null),
             3 => Some(
-                self.model.removed.last().map_or(VersionRef::Null, |removed| from_manifest(&removed.version)),
+                self.model.removed.last().map_or(VersionRef::Null, |removed| version_ref(&removed.version)),
             ),
-            _ => self.model.keys.get(name).and_then(|versions| versions.get(which - 4)).map(from_manifest),
+            _ => self.model.keys.get(name).and_then(|versions| versions.get(which - 4)).map(version_ref),
         }
     }
 
@@ -649,20 +649,20 @@ impl Harness {
             assert_eq!(self.replica.object(name), current, "{name:?}");
             for version in self.model.keys.get(name).into_iter().flatten() {
                 let id = Some(VersionRef::Id(version.attributes.id));
-                let from_manifest = |version| IndexQuery::Version {
+                let version_query = |version| IndexQuery::Version {
                     bucket: BUCKET,
                     key: key(name),
                     version,
                     range: None,
                     part: None,
                 };
-                let IndexResponse::Object(Some(view)) = self.replica.query(&from_manifest(id)) else {
+                let IndexResponse::Object(Some(view)) = self.replica.query(&version_query(id)) else {
                     panic!("{version:?}")
                 };
                 assert_eq!((view.manifest.version, &view.attributes), (version.command, &version.attributes));
                 if version.attributes.id.is_null() {
                     assert_eq!(
-                        self.replica.query(&from_manifest(Some(VersionRef::Null))),
+                        self.replica.query(&version_query(Some(VersionRef::Null))),
                         IndexResponse::Object(Some(view))
                     );
                 }
@@ -752,10 +752,10 @@ pub(super) fn versions(replica: &Replica) -> Vec<VersionListEntry> {
 }
 
 fn replay(ops: &[Op]) -> Replica {
-    let mut trial = Harness::new();
-    ops.iter().for_each(|op| trial.step(op));
-    trial.release_and_check();
-    trial.replica
+    let mut harness = Harness::new();
+    ops.iter().for_each(|op| harness.step(op));
+    harness.release_and_check();
+    harness.replica
 }
 
 proptest! {

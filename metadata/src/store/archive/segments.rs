@@ -121,8 +121,8 @@ impl Segments {
     pub(super) fn find(&self, group: u16, index: u64) -> Option<(u64, Option<u64>)> {
         let inventory = self.inventory.lock();
         let (_, first) = *inventory.segments.range((group, 0)..=(group, index)).next_back()?.0;
-        let behind = inventory.segments.range((group, first)..=(group, u64::MAX)).nth(1);
-        Some((first, behind.map(|((_, next), _)| *next)))
+        let following = inventory.segments.range((group, first)..=(group, u64::MAX)).nth(1);
+        Some((first, following.map(|((_, next), _)| *next)))
     }
 
     pub(super) fn path(&self, (group, first): SegmentId) -> PathBuf {
@@ -146,8 +146,8 @@ impl Segments {
         let bytes_max = self.bytes_max.load(Ordering::Relaxed).min(disk_limit);
         while inventory.bytes > bytes_max {
             let is_far_over_limit = inventory.bytes > bytes_max.saturating_mul(2);
-            let pinned_from = || is_far_over_limit.then(|| inventory.oldest(true)).flatten();
-            if let Some(oldest) = inventory.oldest(false).or_else(pinned_from) {
+            let oldest_pinned = || is_far_over_limit.then(|| inventory.oldest(true)).flatten();
+            if let Some(oldest) = inventory.oldest(false).or_else(oldest_pinned) {
                 self.remove(inventory, oldest);
                 continue;
             }
@@ -177,8 +177,8 @@ impl SegmentIndex {
     fn oldest(&self, include_pinned: bool) -> Option<SegmentId> {
         let pairs = self.segments.iter().zip(self.segments.keys().skip(1));
         let removable = pairs.filter(|((name, _), next)| {
-            let is_needed = self.pinned_from.get(&name.0).is_some_and(|from| next.1 > *from);
-            name.0 == next.0 && (include_pinned || !is_needed)
+            let is_pinned = self.pinned_from.get(&name.0).is_some_and(|from| next.1 > *from);
+            name.0 == next.0 && (include_pinned || !is_pinned)
         });
         removable.min_by_key(|((_, segment), _)| segment.created).map(|((name, _), _)| *name)
     }

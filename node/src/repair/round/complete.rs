@@ -77,9 +77,9 @@ impl Round<'_> {
                     "marking slots as repaired although misplaced shards are not returning to their home disks"
                 );
             }
-            let (waiting, whole): (Slots, Slots) =
+            let (waiting, complete): (Slots, Slots) =
                 left.into_iter().partition(|(slot, _)| deferred.contains(slot));
-            self.report_complete(&whole, epoch).await?;
+            self.report_complete(&complete, epoch).await?;
             left = waiting;
             if left.is_empty() {
                 break;
@@ -128,11 +128,11 @@ impl Round<'_> {
     }
 
     async fn report_complete(&self, slots: &Slots, epoch: Epoch) -> Result<(), RoundError> {
-        let mut whole: BTreeMap<TargetId, Vec<(GroupId, ShardIndex)>> = BTreeMap::new();
+        let mut complete: BTreeMap<TargetId, Vec<(GroupId, ShardIndex)>> = BTreeMap::new();
         for (slot, target) in slots {
-            whole.entry(*target).or_default().push(*slot);
+            complete.entry(*target).or_default().push(*slot);
         }
-        for (target, slots) in whole {
+        for (target, slots) in complete {
             for slots in slots.chunks(BATCH_SLOTS) {
                 let command = ClusterCommand::SlotsRepaired { target, epoch, slots: slots.to_vec() };
                 if let Err(error) = self.worker.metadata.cluster(command).await? {

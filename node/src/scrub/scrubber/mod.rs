@@ -143,7 +143,7 @@ impl Scrubber {
         let limiter = RateLimiter::new(self.bytes_per_second());
         let before = self.state.sequence_limit;
         for StoredCopy { key, record_bytes, .. } in
-            listing.copies.into_iter().filter(|held| held.sequence < before)
+            listing.copies.into_iter().filter(|copy| copy.sequence < before)
         {
             let requests = self.target.requests();
             limiter.acquire(record_bytes as usize).await;

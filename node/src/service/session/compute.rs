@@ -22,8 +22,8 @@ impl Session {
         into: Remote,
     ) -> Result<(), SessionError> {
         let bytes = row.shard_bytes();
-        let is_short = self.pool.free_bytes() < self.pool.capacity_bytes() / RESERVE_DIVISOR + bytes;
-        let is_overloaded = is_short || !self.waiting.is_empty() || self.fetching >= FETCHES_MAX;
+        let is_low_on_memory = self.pool.free_bytes() < self.pool.capacity_bytes() / RESERVE_DIVISOR + bytes;
+        let is_overloaded = is_low_on_memory || !self.waiting.is_empty() || self.fetching >= FETCHES_MAX;
         let rejection = |error| FromNode::Fetched { request, result: Err(error) };
         if into.bytes as usize != bytes || bytes > SHARD_BYTES_MAX {
             return self.send(&rejection(ShardError::Malformed)).await;

@@ -35,7 +35,7 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         if space.lock().gap != Some(gap) || index.generation() != generation {
             return Err(ShardError::Overloaded);
         }
-        let mut outdone = Vec::new();
+        let mut superseded = Vec::new();
         for found in &found {
             // Not under the lock: it may wait for the index's own files.
             let redo = Redo::new(index, segment, found).map_err(|error| self.shared.index_failed(&error))?;
@@ -46,12 +46,12 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
             {
                 let segment_generation =
                     state.segments.get(&segment).map_or(0, |segment| segment.header.generation);
-                outdone.push(Tombstone { key, generation: segment_generation, sequence: found.sequence });
+                superseded.push(Tombstone { key, generation: segment_generation, sequence: found.sequence });
             }
             redo.apply(index, &mut state, segment);
         }
         space.lock().gap = remaining_gap;
-        Ok(outdone)
+        Ok(superseded)
     }
 
     /// Has the index say that it lacks nothing, as soon as that is so.

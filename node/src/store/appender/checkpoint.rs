@@ -71,8 +71,8 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
 
     /// Waits until the log up to here is in the index for good, then lets maintenance look for space again.
     pub(super) fn checkpoint_now(&self) {
-        let requested = self.shared.space.lock().position().order;
-        self.wait_until(|state| state.checkpointed_order >= requested);
+        let order = self.shared.space.lock().position().order;
+        self.wait_until(|state| state.checkpointed_order >= order);
         self.shared.space.lock().clear_full();
     }
 

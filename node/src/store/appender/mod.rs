@@ -104,9 +104,10 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         jobs.sort_by_key(|job| !matches!(job, AppendJob::Backfill(..)));
         for job in jobs.drain(..) {
             match job {
-                AppendJob::Backfill(stretch, callback) => {
-                    let outdone = stretch.map_or(Ok(Vec::new()), |stretch| self.apply_backfill(stretch));
-                    drop(callback.send(outdone));
+                AppendJob::Backfill(backfill, callback) => {
+                    let superseded =
+                        backfill.map_or(Ok(Vec::new()), |backfill| self.apply_backfill(backfill));
+                    drop(callback.send(superseded));
                     self.checkpoint_if_backfilled();
                 }
                 AppendJob::Store(record, callback) => {
@@ -344,7 +345,7 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         let bytes = (records.len() * BLOCK_BYTES) as u32;
         let (batch, placed) = self.allocate(Batch::new(), bytes, purpose);
         let (segment, _, first) = placed?;
-        let place = batch.position.ok_or(ShardError::TargetOut)?;
+        let position = batch.position.ok_or(ShardError::TargetOut)?;
         let offsets = (first.offset..).step_by(BLOCK_BYTES);
         for ((sequence, offset), record) in (first.sequence..).zip(offsets).zip(&mut records) {
             let record_bytes = BLOCK_BYTES as u32;
@@ -354,7 +355,7 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         }
         self.next_sequence = first.sequence + records.len() as u64;
         let parts: Vec<&[u8]> = records.iter().map(|record| &**record).collect();
-        let durable = write_durably(&mut self.engine, &self.shared, &place, &parts, "writing tombstones")?;
+        let durable = write_durably(&mut self.engine, &self.shared, &position, &parts, "writing tombstones")?;
         let Shared { index, space, .. } = &*self.shared;
         let mut state = space.lock();
         state.add_tombstone_refs(segment, entries.iter().map(|entry| entry.generation));

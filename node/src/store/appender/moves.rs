@@ -38,11 +38,11 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         if self.shared.index.is_partial() {
             return Err(ShardError::Overloaded);
         }
-        let left = self.move_records(moves.records)?;
+        let old_copies = self.move_records(moves.records)?;
         for entries in moves.tombstones.chunks(self.shared.space.tombstone_batch_size()) {
             self.write_tombstones(entries, &[], Purpose::MovedTombstone)?;
         }
-        Ok(left)
+        Ok(old_copies)
     }
 
     fn move_records(&mut self, found: Vec<MovedRecord>) -> Result<Vec<Tombstone>, ShardError> {
@@ -59,7 +59,7 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         }
         let (batch, placed) = self.allocate(Batch::new(), bytes, Purpose::Move);
         let (segment, mut offset, first) = placed?;
-        let place = batch.position.ok_or(ShardError::TargetOut)?;
+        let position = batch.position.ok_or(ShardError::TargetOut)?;
         let mut moved = Vec::with_capacity(records.len());
         for (sequence, moving) in (first.sequence..).zip(&mut records) {
             let (key, record_bytes) = (moving.record.key(), moving.record.bytes().len() as u32);
@@ -72,11 +72,11 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         }
         self.next_sequence = first.sequence + moved.len() as u64;
         let parts: Vec<&[u8]> = records.iter().map(|moving| moving.record.bytes()).collect();
-        write_durably(&mut self.engine, &self.shared, &place, &parts, "moving records")?;
+        write_durably(&mut self.engine, &self.shared, &position, &parts, "moving records")?;
         let old: Vec<_> = records.iter().map(|moving| (moving.record.key(), moving.row)).collect();
-        let left = self.tombstones(&old);
+        let old_copies = self.tombstones(&old);
         self.update_index(&moved);
         self.shared.space.moved_bytes.fetch_add(u64::from(bytes), Ordering::Relaxed);
-        Ok(left)
+        Ok(old_copies)
     }
 }

@@ -127,9 +127,9 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
             let is_done = is_read && (is_last_try || !has_unreadable);
             let remaining_gap = if is_done { gap.after(header.order) } else { Some(gap) };
             let batch = BackfillBatch { gap, generation, remaining_gap, segment: header.number, found };
-            let outdone = submit(queue, Some(batch))?;
+            let superseded = submit(queue, Some(batch))?;
             pending_tombstones.extend(
-                outdone.into_iter().take(PENDING_TOMBSTONES_MAX.saturating_sub(pending_tombstones.len())),
+                superseded.into_iter().take(PENDING_TOMBSTONES_MAX.saturating_sub(pending_tombstones.len())),
             );
             while shared.index.recent_rows() >= ROWS_BEFORE_CHECKPOINT {
                 pause(shared, RETRY_INTERVAL);
@@ -187,9 +187,9 @@ fn submit<M: RecordMemory>(
     queue: &AppendQueue<M>,
     batch: Option<BackfillBatch>,
 ) -> Result<Vec<Tombstone>, ShardError> {
-    let (response, responded) = sync_channel(1);
-    queue.push_background(AppendJob::Backfill(batch, response)).map_err(|_| ShardError::Overloaded)?;
-    responded.recv().map_err(|_| ShardError::TargetOut)?
+    let (sender, receiver) = sync_channel(1);
+    queue.push_background(AppendJob::Backfill(batch, sender)).map_err(|_| ShardError::Overloaded)?;
+    receiver.recv().map_err(|_| ShardError::TargetOut)?
 }
 
 fn pause<D: Disk>(shared: &Shared<D>, time: Duration) {

@@ -71,13 +71,13 @@ impl Index {
         if rows.len() > limit {
             next = rows.keys().nth(limit.saturating_sub(1)).copied();
         }
-        let held = |(key, row): (ShardKey, IndexRow)| StoredCopy {
+        let copy = |(key, row): (ShardKey, IndexRow)| StoredCopy {
             key,
             payload_bytes: row.payload_bytes,
             record_bytes: record_bytes(row.payload_bytes as usize) as u64,
             sequence: row.sequence,
         };
-        Ok(Page { copies: rows.into_iter().take(limit).map(held).collect(), next })
+        Ok(Page { copies: rows.into_iter().take(limit).map(copy).collect(), next })
     }
 }
 
@@ -118,7 +118,7 @@ mod tests {
                 }
                 std::thread::sleep(std::time::Duration::from_millis(1));
                 checkpoint();
-                assert!(page.join().unwrap().copies.iter().any(|held| held.key == key(counter)), "{counter}");
+                assert!(page.join().unwrap().copies.iter().any(|copy| copy.key == key(counter)), "{counter}");
             });
         }
     }

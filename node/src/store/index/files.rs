@@ -162,10 +162,9 @@ impl IndexFiles {
             for summary in &frozen.meta.segments {
                 batch.insert(&open.meta, segment_key(summary.segment), summary.to_bytes());
             }
-            let (position, lives_below, gap) =
+            let (position, generations_below, gap) =
                 (frozen.position, frozen.meta.generations_below, frozen.meta.gap);
-            let checkpoint =
-                Checkpoint { target_generation, position, generations_below: lives_below, gap }.to_bytes();
+            let checkpoint = Checkpoint { target_generation, position, generations_below, gap }.to_bytes();
             batch.insert(&open.rows, CHECKPOINT, checkpoint.clone());
             batch.insert(&open.meta, CHECKPOINT, checkpoint);
             batch.commit()

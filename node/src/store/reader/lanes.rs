@@ -25,8 +25,7 @@ impl<M> Lanes<M> {
 
     /// Adds a job; gives it back when its queue is full or closed.
     pub(in crate::store) fn push(&self, job: Job<M>, is_background: bool) -> Result<(), PushError<Job<M>>> {
-        let is_short =
-            matches!(&job, Job::Fetch { request: requested, .. } if requested.bytes <= SHORT_BYTES_MAX);
+        let is_short = matches!(&job, Job::Fetch { request: range, .. } if range.bytes <= SHORT_BYTES_MAX);
         match (is_background, is_short) {
             (true, _) => self.long.push_background(job),
             (false, true) => self.short.push(job),
@@ -64,9 +63,9 @@ mod tests {
         let stripe = StripeId { meta_group: MetaGroupId(1), lease: LeaseId(2), counter: 3 };
         let key = ShardKey { stripe, index: ShardIndex::new(0).unwrap(), digest: Digest([0; _]) };
         let push = |bytes: u32, is_background: bool| {
-            let requested = FetchRange { key, offset: 0, bytes };
+            let range = FetchRange { key, offset: 0, bytes };
             let job = Job::Fetch {
-                request: requested,
+                request: range,
                 unverified: false,
                 memory: Vec::new(),
                 callback: Box::new(|_| {}),

@@ -328,14 +328,14 @@ impl<F> ReadPlan<F> {
         if bytes == 0 || end > payload || !whole_blocks {
             return None;
         }
-        let plan = header_bytes(payload) + offset;
-        let disk_end = (plan + bytes).next_multiple_of(BLOCK_BYTES).min(record_bytes(payload));
-        let disk_start = plan / BLOCK_BYTES * BLOCK_BYTES;
+        let start = header_bytes(payload) + offset;
+        let disk_end = (start + bytes).next_multiple_of(BLOCK_BYTES).min(record_bytes(payload));
+        let disk_start = start / BLOCK_BYTES * BLOCK_BYTES;
         if disk_start <= BLOCK_BYTES {
-            let (range, second, first_bytes) = (plan..plan + bytes, None, disk_end);
+            let (range, second, first_bytes) = (start..start + bytes, None, disk_end);
             return Some(Self { request, row, file, generation, range, second, first_bytes });
         }
-        let into = BLOCK_BYTES + plan - disk_start;
+        let into = BLOCK_BYTES + start - disk_start;
         let second = Some((
             u64::from(row.offset) + disk_start as u64,
             BLOCK_BYTES..BLOCK_BYTES + disk_end - disk_start,

@@ -32,9 +32,9 @@ impl<F> State<F> {
                 Some(Gap { from: 0, to: end.order, end: end.offset })
             }
             None => {
-                let held = self.segments.values().map(|segment| segment.header);
+                let headers = self.segments.values().map(|segment| segment.header);
                 let newest =
-                    held.filter(|header| !self.is_head(header.number)).map(|header| header.order).max();
+                    headers.filter(|header| !self.is_head(header.number)).map(|header| header.order).max();
                 newest.map(|to| Gap { from: 0, to, end: u32::MAX })
             }
         };
@@ -71,11 +71,11 @@ mod tests {
         let mut state = State::<()>::new(BTreeMap::new(), 0);
         for number in 0..6 {
             let order = u64::from(number) + 1;
-            let (floor, target_generation, segment_bytes) = (0, 0, 8 << 20);
+            let (min_sequence, target_generation, segment_bytes) = (0, 0, 8 << 20);
             state.start_generation(SegmentHeader {
                 generation: order,
                 order,
-                min_sequence: floor,
+                min_sequence,
                 target_generation,
                 segment_bytes,
                 number,

@@ -194,9 +194,9 @@ impl<F> State<F> {
         let (no_next, full) = (self.next.is_none(), self.full);
         self.active.as_ref().is_none_or(|head| {
             let end = head.end.saturating_add(bytes);
-            let zeroes =
+            let needs_zeroing =
                 head.zeroed.saturating_sub(end) < self.zero_ahead_bytes() && head.zeroed < head.limit;
-            zeroes || (no_next && !full && head.needs_next_segment(bytes))
+            needs_zeroing || (no_next && !full && head.needs_next_segment(bytes))
         })
     }
 
@@ -414,8 +414,12 @@ mod tests {
         state.clear_tombstone_refs(&header(7, 8));
         assert_eq!(summarised(&mut state), [5, 7]);
         state.enable_header_checkpoints();
-        let CheckpointMeta { segments, generations_below: lives_below, .. } = state.checkpoint_meta();
-        assert_eq!((segments.len(), lives_below), (1000, Some(1002)), "their headers are new to the index");
+        let CheckpointMeta { segments, generations_below, .. } = state.checkpoint_meta();
+        assert_eq!(
+            (segments.len(), generations_below),
+            (1000, Some(1002)),
+            "their headers are new to the index"
+        );
         assert!(
             segments
                 .iter()

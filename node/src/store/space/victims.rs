@@ -50,22 +50,22 @@ impl<F> State<F> {
         let usable = u64::from(space.segment_bytes - FIRST_RECORD);
         let live_bytes_max = if self.is_nearly_full(space) { usable / 16 * 15 } else { usable / 2 };
         let is_candidate = |segment: &&Segment| {
-            let Segment { header, live, tombstoned_generations: buries_in } = segment;
+            let Segment { header, live, tombstoned_generations } = segment;
             live.bytes <= live_bytes_max
-                && (live.records > 0 || !buries_in.is_empty())
+                && (live.records > 0 || !tombstoned_generations.is_empty())
                 && is_eligible(header.generation, live.records)
         };
         let mut candidates: Vec<&Segment> = self.sealed_segments().filter(is_candidate).collect();
         candidates.sort_unstable_by_key(|segment| segment.live.bytes);
-        let (mut kept, mut longest, mut worth) = (0, u64::from(space.move_batch_bytes()), 0);
+        let (mut live_bytes, mut longest, mut victim_count) = (0, u64::from(space.move_batch_bytes()), 0);
         for (before, segment) in (0..).zip(candidates.iter().take(VICTIMS_MAX)) {
-            kept += segment.live.bytes;
+            live_bytes += segment.live.bytes;
             longest = longest.max(longest_record(segment.live));
-            if kept == 0 || kept + (before + 1) * longest <= before * usable {
-                worth = before as usize + 1;
+            if live_bytes == 0 || live_bytes + (before + 1) * longest <= before * usable {
+                victim_count = before as usize + 1;
             }
         }
-        candidates.iter().take(worth).map(|segment| segment.header).collect()
+        candidates.iter().take(victim_count).map(|segment| segment.header).collect()
     }
 
     /// Bytes of segments that are done with which neither live nor can be used again.
@@ -122,10 +122,10 @@ mod tests {
             health,
             rebuild_progress: Progress::default(),
         });
-        let (response, responded) = channel();
+        let (sender, receiver) = channel();
         let shared_clone = Arc::clone(&shared);
-        let _works = shared.space.lock();
-        std::thread::spawn(move || response.send(shared_clone.dead_bytes()));
-        assert_eq!(responded.recv_timeout(Duration::from_secs(60)), Ok(0));
+        let _guard = shared.space.lock();
+        std::thread::spawn(move || sender.send(shared_clone.dead_bytes()));
+        assert_eq!(receiver.recv_timeout(Duration::from_secs(60)), Ok(0));
     }
 }

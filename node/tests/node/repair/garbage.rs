@@ -30,14 +30,14 @@ impl Cluster {
     /// The copies that the stripe table names.
     async fn referenced(&self) -> Copies {
         let map = self.metadata.refresh_map().await.unwrap();
-        let of = |row: StripeRow| {
+        let copies_of = |row: StripeRow| {
             let map = Arc::clone(&map);
             ShardIndex::all().map(move |index| {
                 let target = row.override_for(index).or(map.home(&row, index)).unwrap();
                 (target, ShardKey { stripe: row.id, index, digest: row.digests[index.get()] })
             })
         };
-        self.rows().await.into_iter().flat_map(of).collect()
+        self.rows().await.into_iter().flat_map(copies_of).collect()
     }
 
     /// Waits until metadata has let go of all stripes but so many.
@@ -59,11 +59,11 @@ impl Cluster {
                 return;
             }
             // A shard whose slot is moving need not be at home yet: the balancer moves some slots after others.
-            let is_whole =
+            let is_repaired =
                 before.groups.iter().flat_map(|row| &row.slots).all(|slot| slot.sources.is_empty());
             let lost: Vec<_> = referenced.difference(&found).collect();
-            let is_still = is_whole && self.metadata.map().epoch == before.epoch;
-            assert!(lost.is_empty() || !is_still, "needed, and gone: {lost:?}");
+            let is_stable = is_repaired && self.metadata.map().epoch == before.epoch;
+            assert!(lost.is_empty() || !is_stable, "needed, and gone: {lost:?}");
             assert!(started.elapsed() < REPAIR_TIMEOUT, "not needed: {:?}", found.difference(&referenced));
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
@@ -194,12 +194,12 @@ fn unknown_metadata_state_deletes_nothing() {
             other => panic!("{other:?}"),
         };
         // As a service that lost everything, or was restored: another mark, and objects that it does not know.
-        let found = async |replaces: StateMark, mark| {
+        let set_mark = async |replaces: StateMark, mark| {
             let command = ClusterCommand::SetStateMark { replaces: Some(replaces.mark), state_mark: mark };
             cluster.metadata.cluster(command).await.unwrap().unwrap();
         };
         let other = StateMark { mark: 1, adopts_all: false };
-        found(mark, other).await;
+        set_mark(mark, other).await;
         let before = cluster.copies();
         for number in 0..10 {
             cluster.delete(number).await;
@@ -209,7 +209,7 @@ fn unknown_metadata_state_deletes_nothing() {
             wait_for_rounds(&collectors, 1).await;
         }
         assert_eq!(cluster.copies(), before);
-        found(other, StateMark { mark: 2, adopts_all: true }).await;
+        set_mark(other, StateMark { mark: 2, adopts_all: true }).await;
         cluster.wait_until_collected().await;
         assert_eq!(cluster.copies().len(), 10 * 14);
         drop(collectors);
@@ -226,24 +226,24 @@ fn node_with_used_disks_rejects_reinitialised_metadata() {
         drop(collectors);
         // One handle throughout, as in a node that runs: it keeps the map of the service that is lost.
         let (node, metadata) = (&cluster.nodes[&5].node, &cluster.metadata);
-        let forgotten = async || node.unknown_to_metadata(metadata).await.unwrap();
-        assert_eq!(forgotten().await, None);
+        let unknown_target = async || node.unknown_to_metadata(metadata).await.unwrap();
+        assert_eq!(unknown_target().await, None);
         let listen = cluster.server.local_addr();
         cluster.server.shutdown().await;
-        let again;
-        (cluster.server, again) = start_metadata(&cluster.dir.path().join("anew"), listen).await;
-        assert_eq!(forgotten().await, Some(TargetId(5)));
+        let new_metadata;
+        (cluster.server, new_metadata) = start_metadata(&cluster.dir.path().join("anew"), listen).await;
+        assert_eq!(unknown_target().await, Some(TargetId(5)));
         for (adopts_all, expected) in [(false, Some(TargetId(5))), (true, None)] {
             let replaces = (adopts_all).then_some(1);
             let mark = StateMark { mark: 1 + u128::from(adopts_all), adopts_all };
-            again
+            new_metadata
                 .cluster(ClusterCommand::SetStateMark { replaces, state_mark: mark })
                 .await
                 .unwrap()
                 .unwrap();
-            assert_eq!(forgotten().await, expected);
+            assert_eq!(unknown_target().await, expected);
         }
-        drop(again);
+        drop(new_metadata);
         cluster.shut_down().await;
     });
 }

@@ -41,9 +41,9 @@ fn hung_disk_does_not_block_repair_of_other_disks() {
             rack: "r".to_owned(),
             targets: targets.map(|id| (id, 1)).to_vec(),
         };
-        let pace = RebalanceRate { slots: Some(0), bytes_per_second: None };
+        let rate = RebalanceRate { slots: Some(0), bytes_per_second: None };
         let admit = ClusterCommand::AdmitNodes { nodes: vec![NodeId(15)] };
-        for command in [ClusterCommand::SetRebalanceRate { rate: pace }, register, admit] {
+        for command in [ClusterCommand::SetRebalanceRate { rate }, register, admit] {
             cluster.metadata.cluster(command).await.unwrap().unwrap();
         }
         cluster.live_nodes.lock().unwrap().insert(15);
@@ -60,18 +60,18 @@ fn hung_disk_does_not_block_repair_of_other_disks() {
         let moves = ClusterCommand::MoveSlots { epoch: map.epoch, moves: moves.collect() };
         cluster.metadata.cluster(moves).await.unwrap().unwrap();
         let repair = node.repair(cluster.metadata.clone());
-        let is_whole = async |group| {
+        let is_repaired = async |group| {
             let map = cluster.metadata.refresh_map().await.unwrap();
             map.row(GroupId(group)).unwrap().slot(index).sources.is_empty()
         };
         let started = Instant::now();
-        while !is_whole(1).await {
+        while !is_repaired(1).await {
             assert!(started.elapsed() < 2 * REPAIR_TIMEOUT, "it waits for the disk that hangs");
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
-        assert!(!is_whole(0).await);
+        assert!(!is_repaired(0).await);
         disks[0].1.set_faults(Faults::default());
-        while !is_whole(0).await {
+        while !is_repaired(0).await {
             assert!(started.elapsed() < 3 * REPAIR_TIMEOUT);
             tokio::time::sleep(Duration::from_millis(100)).await;
         }

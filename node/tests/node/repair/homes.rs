@@ -22,8 +22,8 @@ fn lost_target_is_rebuilt_across_repair_restart() {
         }
         lose_a_disk(&mut cluster).await;
         let map = cluster.metadata.refresh_map().await.unwrap();
-        let narrow = cluster.rows().await;
-        assert!(narrow.iter().all(|row| map.redundancy(row).missing == 1), "nothing is taken for fine");
+        let rows = cluster.rows().await;
+        assert!(rows.iter().all(|row| map.redundancy(row).missing == 1), "nothing is taken for fine");
 
         // What runs for a moment has done some of it, or none; the rest is done by the next one.
         let first = cluster.nodes[&5].node.repair(cluster.metadata.clone());
@@ -101,8 +101,8 @@ fn unrepairable_stripe_backs_off_without_blocking_others() {
             tried.push(Instant::now());
         }
         // By a new map it is tried at once.
-        let is_still = cluster.metadata.refresh_map().await.unwrap().epoch == map.epoch;
-        assert!(tried[2] - tried[1] > Duration::from_secs(8) || !is_still, "{tried:?}");
+        let is_same_epoch = cluster.metadata.refresh_map().await.unwrap().epoch == map.epoch;
+        assert!(tried[2] - tried[1] > Duration::from_secs(8) || !is_same_epoch, "{tried:?}");
 
         let index = ShardIndex::all().find(|index| map.home(&rows[1], *index) == Some(target.id())).unwrap();
         let (target, key) = lose(&rows[1], index).await;
@@ -190,8 +190,8 @@ fn overridden_shards_return_home_and_absent_node_is_replaced() {
         let running = repairs(&cluster);
         cluster.wait_until_repaired().await;
         let read: u64 = running.iter().map(|repair| repair.progress().bytes_read).sum();
-        let made: u64 = running.iter().map(|repair| repair.progress().bytes_rebuilt).sum();
-        assert_eq!(read, made, "they were copied, not computed");
+        let rebuilt: u64 = running.iter().map(|repair| repair.progress().bytes_rebuilt).sum();
+        assert_eq!(read, rebuilt, "they were copied, not computed");
         drop(running);
 
         // One is taken out for good: all others share its work, and its shards are nowhere to be copied from.
@@ -213,7 +213,7 @@ fn shard_is_rebuilt_despite_wrong_stored_parity() {
         let mut cluster = Cluster::start(provider).await;
         // Which ten are taken first differs from stripe to stripe: of most, the wrong one is among them.
         for number in 0..5 {
-            cluster.put_changed(number, 4032, |shards| shards[DATA_SHARDS][7] ^= 1).await;
+            cluster.put_modified(number, 4032, |shards| shards[DATA_SHARDS][7] ^= 1).await;
         }
         let map = cluster.metadata.refresh_map().await.unwrap();
         let mut repairs = Vec::new();
@@ -249,10 +249,10 @@ fn shard_is_rebuilt_alongside_unrepairable_one() {
         let map = cluster.metadata.refresh_map().await.unwrap();
         let [last_data, parity] = [9, 10].map(|index| ShardIndex::new(index).unwrap());
         let first = map.row(tenfour_types::GroupId(0)).unwrap();
-        let entry = map.node_of(first.slot(last_data).target).unwrap().0;
+        let down_node = map.node_of(first.slot(last_data).target).unwrap().0;
         // While its node is away, the data shard goes beside the parity shard.
-        cluster.set_heartbeats([entry, entry], false).await;
-        cluster.put_changed(0, 4032, |shards| shards[parity.get()][7] ^= 1).await;
+        cluster.set_heartbeats([down_node, down_node], false).await;
+        cluster.put_modified(0, 4032, |shards| shards[parity.get()][7] ^= 1).await;
         let row = cluster.rows().await.remove(0);
         let target = row.override_for(last_data).unwrap();
         assert_eq!(map.home(&row, parity), Some(target));

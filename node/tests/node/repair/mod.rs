@@ -111,7 +111,7 @@ impl Cluster {
         let domain = Domain::open(DomainConfig::new(provider, "writer", key(), 64 << 20)).unwrap();
         let (nodes, live_nodes) = (BTreeMap::new(), Arc::<Mutex<BTreeSet<u32>>>::default());
         let full = Arc::<Mutex<BTreeSet<u32>>>::default();
-        let is_alive =
+        let heartbeat_task =
             tokio::spawn(send_heartbeats(metadata.clone(), Arc::clone(&live_nodes), Arc::clone(&full)));
         let scrub = ScrubConfig::default();
         let mut cluster = Self {
@@ -125,7 +125,7 @@ impl Cluster {
             nodes,
             live_nodes,
             full,
-            heartbeat_task: is_alive,
+            heartbeat_task,
             scrub,
         };
         for number in 1..=14 {
@@ -186,25 +186,25 @@ impl Cluster {
             let mut live_nodes = self.live_nodes.lock().unwrap();
             let _ = if is_alive { live_nodes.insert(node) } else { live_nodes.remove(&node) };
         }
-        let requested = if is_alive { NodeState::Up } else { NodeState::Down };
+        let expected = if is_alive { NodeState::Up } else { NodeState::Down };
         let started = Instant::now();
         loop {
             let map = self.metadata.refresh_map().await.unwrap();
-            if nodes.iter().all(|node| map.nodes[&NodeId(*node)].state == requested) {
+            if nodes.iter().all(|node| map.nodes[&NodeId(*node)].state == expected) {
                 return;
             }
-            assert!(started.elapsed() < REPAIR_TIMEOUT, "{requested:?}");
+            assert!(started.elapsed() < REPAIR_TIMEOUT, "{expected:?}");
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     }
 
     /// Writes an object of one stripe; its shards go home, but for those of absent nodes, which go beside another one's.
     async fn put(&mut self, number: u64, shard_bytes: usize) {
-        self.put_changed(number, shard_bytes, |_| {}).await;
+        self.put_modified(number, shard_bytes, |_| {}).await;
     }
 
     /// The same with shards that were changed before they were summed.
-    async fn put_changed(&mut self, number: u64, shard_bytes: usize, change: impl FnOnce(&mut [Vec<u8>])) {
+    async fn put_modified(&mut self, number: u64, shard_bytes: usize, change: impl FnOnce(&mut [Vec<u8>])) {
         let map = self.metadata.refresh_map().await.unwrap();
         let name = ObjectKey::new(&format!("object-{number}")).unwrap();
         let meta_group = self.metadata.group_of(self.bucket.id, &name);
@@ -315,14 +315,15 @@ impl Cluster {
             let map = self.metadata.refresh_map().await.unwrap();
             let rows = self.rows().await;
             // A shard that is still where its slot was before stands as well as one at home.
-            let is_whole = map.groups.iter().flat_map(|row| &row.slots).all(|slot| slot.sources.is_empty());
-            if is_whole && rows.iter().all(|row| map.redundancy(row).is_full()) {
+            let is_repaired =
+                map.groups.iter().flat_map(|row| &row.slots).all(|slot| slot.sources.is_empty());
+            if is_repaired && rows.iter().all(|row| map.redundancy(row).is_full()) {
                 let missing = self.missing(&map, &rows).await;
                 if missing.is_none() {
                     return;
                 }
-                let is_still = self.metadata.refresh_map().await.unwrap().epoch == map.epoch;
-                assert!(!is_still, "{missing:?}");
+                let is_same_epoch = self.metadata.refresh_map().await.unwrap().epoch == map.epoch;
+                assert!(!is_same_epoch, "{missing:?}");
             }
             assert!(
                 started.elapsed() < REPAIR_TIMEOUT,

@@ -57,10 +57,10 @@ fn backups_only_node_serves_restore_and_rejects_others() {
             let served = Client::connect(cluster.node(), provider, &gateway).await;
             assert_eq!(matches!(served, Err(ConnectError::Rejected)), backups_only);
             let endpoints = cluster.node().endpoints().to_vec();
-            let nobody = Endpoint::Shm("/nowhere/node.sock".into());
-            let outputs = [("there", endpoints), ("away", vec![nobody])]
+            let unreachable_endpoint = Endpoint::Shm("/nowhere/node.sock".into());
+            let addresses = [("there", endpoints), ("away", vec![unreachable_endpoint])]
                 .map(|(name, endpoints)| NodeAddress { name: name.to_owned(), endpoints });
-            let (disks, failed) = RecoveryDisks::from_nodes(CLUSTER, key(), &outputs).await.unwrap();
+            let (disks, failed) = RecoveryDisks::from_nodes(CLUSTER, key(), &addresses).await.unwrap();
             assert_eq!((disks.count(), failed.len(), failed[0].0.as_str()), (1, 1, "away"));
             let (disks, catalogue) = (Arc::new(disks), catalogue.clone());
             let read = tokio::task::spawn_blocking(move || {

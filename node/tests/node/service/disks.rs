@@ -349,9 +349,9 @@ fn read_only_disk_is_lost_unless_fixed_in_time() {
     runtime.block_on(async {
         let dir = tempfile::tempdir().unwrap();
         let mut config = config(&dir, Provider::Shm);
-        let barred = dir.path().join("barred");
-        std::fs::create_dir(&barred).unwrap();
-        config.targets.push(TargetConfig { id: READ_ONLY, dir: barred, ..config.targets[0].clone() });
+        let read_only_dir = dir.path().join("barred");
+        std::fs::create_dir(&read_only_dir).unwrap();
+        config.targets.push(TargetConfig { id: READ_ONLY, dir: read_only_dir, ..config.targets[0].clone() });
         Node::start(config.clone()).await.unwrap().shutdown().await;
         config.targets.iter_mut().for_each(|target| target.create = false);
         let is_read_only = Arc::new(AtomicBool::new(true));

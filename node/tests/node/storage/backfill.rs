@@ -32,8 +32,8 @@ fn check(target: &TestTarget, is_present: impl Fn(u64) -> bool, numbers: std::op
     let mut expected: Vec<_> = held.map(|number| key(number, SMALL)).collect();
     expected.sort_unstable();
     for number in numbers {
-        let response = if is_present(number) { Ok(()) } else { Err(ShardError::NotFound) };
-        assert_eq!(after_rebuild(target, || fetch(target, number, SMALL)), response, "{number}");
+        let expected_result = if is_present(number) { Ok(()) } else { Err(ShardError::NotFound) };
+        assert_eq!(after_rebuild(target, || fetch(target, number, SMALL)), expected_result, "{number}");
     }
     let listed = after_rebuild(target, || target.copies(None, 10_000)).unwrap().copies;
     assert_eq!(listed.iter().map(|held| held.key).collect::<Vec<_>>(), expected);
@@ -43,14 +43,14 @@ fn check(target: &TestTarget, is_present: impl Fn(u64) -> bool, numbers: std::op
 
 #[test]
 fn rebuilding_target_accepts_stores_and_never_reports_not_found() {
-    let (mut bench, requested) = (Fixture::new(), settings(SEGMENT, 100));
-    let target = create(bench.disk.clone(), requested).unwrap();
+    let (mut fixture, config) = (Fixture::new(), settings(SEGMENT, 100));
+    let target = create(fixture.disk.clone(), config).unwrap();
     put(&target, 0..1000);
     assert_eq!(remove(&target, (0..1000).step_by(3)), Ok(()));
     drop(target);
-    bench.cut_power(0, None);
-    bench.disk.set_faults(slow());
-    let target = open_early(bench.disk.clone(), requested, 0).unwrap();
+    fixture.cut_power(0, None);
+    fixture.disk.set_faults(slow());
+    let target = open_early(fixture.disk.clone(), config, 0).unwrap();
     assert!(target.rebuild_progress().is_some() && !target.status().healthy);
     let overloaded = Err(ShardError::Overloaded);
     // The last that was written is the last that is found.
@@ -65,12 +65,12 @@ fn rebuilding_target_accepts_stores_and_never_reports_not_found() {
     );
     assert!(target.copies(None, 10).is_err() && target.missing(vec![key(998, SMALL)]).is_err());
     assert!(target.rebuild_progress().is_some(), "it is still at it");
-    bench.disk.set_faults(Faults::default());
+    fixture.disk.set_faults(Faults::default());
     let is_present = |number: u64| number >= 1000 || !number.is_multiple_of(3);
     check(&target, is_present, 0..1001);
     assert_eq!(remove(&target, [997].into_iter()), Ok(()));
     drop(target);
-    let target = open(bench.disk.clone(), requested).unwrap();
+    let target = open(fixture.disk.clone(), config).unwrap();
     check(&target, |number| is_present(number) && number != 997, 0..1001);
 }
 
@@ -88,62 +88,62 @@ fn wait_for_segments(target: &TestTarget, segments: u64) -> u64 {
 #[test]
 fn rebuild_resumes_after_restart() {
     for level in [Level(2), Level::NEWEST] {
-        let (mut bench, requested) = (Fixture::new(), settings(SEGMENT, 100));
-        let target = create(bench.disk.clone(), requested).unwrap();
+        let (mut fixture, config) = (Fixture::new(), settings(SEGMENT, 100));
+        let target = create(fixture.disk.clone(), config).unwrap();
         put(&target, 0..1500);
         assert_eq!(remove(&target, (0..1500).step_by(3)), Ok(()));
         drop(target);
-        bench.cut_power(0, None);
-        bench.disk.set_faults(slow());
-        let target = open_early(bench.disk.clone(), requested, 0).unwrap();
+        fixture.cut_power(0, None);
+        fixture.disk.set_faults(slow());
+        let target = open_early(fixture.disk.clone(), config, 0).unwrap();
         target.set_level(level);
         let all = wait_for_segments(&target, 5);
         put(&target, 1500..1510);
         drop(target);
-        let index = bench.index_dir();
-        bench.cut_power(0, Some(&index));
-        bench.disk.set_faults(slow());
-        let target = open_early(bench.disk.clone(), requested, 0).unwrap();
+        let index = fixture.index_dir();
+        fixture.cut_power(0, Some(&index));
+        fixture.disk.set_faults(slow());
+        let target = open_early(fixture.disk.clone(), config, 0).unwrap();
         assert_eq!(fetch(&target, 1501, SMALL), Ok(()), "what was stored meanwhile is known at once");
         assert_eq!(fetch(&target, 1499, SMALL), Err(ShardError::Overloaded));
         let left = wait_for_segments(&target, 0);
         assert!(left + 5 <= all, "{left} of {all}");
-        bench.disk.set_faults(Faults::default());
+        fixture.disk.set_faults(Faults::default());
         let is_present = |number: u64| number >= 1500 || !number.is_multiple_of(3);
         check(&target, is_present, 0..1510);
         drop(target);
-        check(&open(bench.disk.clone(), requested).unwrap(), is_present, 0..1510);
+        check(&open(fixture.disk.clone(), config).unwrap(), is_present, 0..1510);
     }
 }
 
 #[test]
 fn foreground_replay_finishes_interrupted_rebuild() {
-    let (mut bench, requested) = (Fixture::new(), settings(SEGMENT, 100));
-    let target = create(bench.disk.clone(), requested).unwrap();
+    let (mut fixture, config) = (Fixture::new(), settings(SEGMENT, 100));
+    let target = create(fixture.disk.clone(), config).unwrap();
     put(&target, 0..1000);
     assert_eq!(remove(&target, 0..300), Ok(()));
     drop(target);
-    bench.cut_power(0, None);
-    bench.disk.set_faults(slow());
-    let target = open_early(bench.disk.clone(), requested, 0).unwrap();
+    fixture.cut_power(0, None);
+    fixture.disk.set_faults(slow());
+    let target = open_early(fixture.disk.clone(), config, 0).unwrap();
     wait_for_segments(&target, 3);
     put(&target, 1000..1200);
     drop(target);
-    bench.disk.set_faults(Faults::default());
-    let target = open(bench.disk.clone(), requested).unwrap();
+    fixture.disk.set_faults(Faults::default());
+    let target = open(fixture.disk.clone(), config).unwrap();
     assert_eq!(target.status().shards, 900);
     check(&target, |number| number >= 300, 0..1200);
 }
 
 #[test]
 fn unindexed_segment_is_not_reused() {
-    let (mut bench, requested): (_, TargetSettings) = (Fixture::new(), settings(SEGMENT, 12));
-    let target = create(bench.disk.clone(), requested).unwrap();
+    let (mut fixture, config): (_, TargetSettings) = (Fixture::new(), settings(SEGMENT, 12));
+    let target = create(fixture.disk.clone(), config).unwrap();
     put(&target, 0..400);
     drop(target);
-    bench.cut_power(0, None);
-    bench.disk.set_faults(slow());
-    let target = open_early(bench.disk.clone(), requested, 0).unwrap();
+    fixture.cut_power(0, None);
+    fixture.disk.set_faults(slow());
+    let target = open_early(fixture.disk.clone(), config, 0).unwrap();
     // More than there is room for.
     let responses: Vec<_> = (1000..2000).map(|number| start_store(&target, number, SMALL)).collect();
     let stored: Vec<u64> = (1000..)
@@ -151,7 +151,7 @@ fn unindexed_segment_is_not_reused() {
         .filter(|(_, response)| wait(response) == Ok(()))
         .map(|(number, _)| number)
         .collect();
-    bench.disk.set_faults(Faults::default());
+    fixture.disk.set_faults(Faults::default());
     assert!(!stored.is_empty() && stored.len() < 1000, "{} fit", stored.len());
     for number in (0..400).chain(stored) {
         assert_eq!(after_rebuild(&target, || fetch(&target, number, SMALL)), Ok(()), "{number}");
@@ -162,39 +162,43 @@ fn unindexed_segment_is_not_reused() {
 fn space_is_reserved_for_rebuilding_a_lost_index() {
     // One segment of 64 is what the index can take.
     let (segment_bytes, spare_segments) = (64 << 10, 3);
-    let (mut bench, requested) = (Fixture::new(), settings(segment_bytes, 1000));
-    let target = create(bench.disk.clone(), requested).unwrap();
+    let (mut fixture, config) = (Fixture::new(), settings(segment_bytes, 1000));
+    let target = create(fixture.disk.clone(), config).unwrap();
     put(&target, 0..2800);
     drop(target);
-    bench.cut_power(0, None);
-    let names = bench.disk.names();
+    fixture.cut_power(0, None);
+    let names = fixture.disk.names();
     let held = (0..).take_while(|number| names.contains(&file_name(*number))).count() as u64;
     assert!(held >= 200, "{held} segments");
-    let used = (1 << 50) - bench.disk.free_bytes().unwrap();
+    let used = (1 << 50) - fixture.disk.free_bytes().unwrap();
     let space_bytes = Some(used + 20 * u64::from(segment_bytes));
-    bench.disk.set_faults(Faults { read_delay: Duration::from_millis(10), space_bytes, ..Faults::default() });
-    let target = open_early(bench.disk.clone(), requested, 0).unwrap();
+    fixture.disk.set_faults(Faults {
+        read_delay: Duration::from_millis(10),
+        space_bytes,
+        ..Faults::default()
+    });
+    let target = open_early(fixture.disk.clone(), config, 0).unwrap();
     let space = target.status().capacity_bytes / u64::from(segment_bytes) + spare_segments - held;
     assert!(target.rebuild_progress().is_some(), "it is still at it");
     assert!((12..=16).contains(&space), "room for {space} more segments");
-    bench.disk.set_faults(Faults::default());
+    fixture.disk.set_faults(Faults::default());
     check(&target, |_| true, 0..2800);
 }
 
 #[test]
 fn shard_stored_again_during_rebuild_is_deduplicated() {
-    let (mut bench, requested) = (Fixture::new(), settings(SEGMENT, 40));
-    let target = create(bench.disk.clone(), requested).unwrap();
+    let (mut fixture, config) = (Fixture::new(), settings(SEGMENT, 40));
+    let target = create(fixture.disk.clone(), config).unwrap();
     put(&target, 0..300);
     drop(target);
-    bench.cut_power(0, None);
-    bench.disk.set_faults(slow());
-    let target = open_early(bench.disk.clone(), requested, 0).unwrap();
+    fixture.cut_power(0, None);
+    fixture.disk.set_faults(slow());
+    let target = open_early(fixture.disk.clone(), config, 0).unwrap();
     put(&target, 250..300);
-    bench.disk.set_faults(Faults::default());
+    fixture.disk.set_faults(Faults::default());
     check(&target, |_| true, 0..300);
     assert_eq!(remove(&target, 250..300), Ok(()));
     assert_eq!(retry_while_busy(|| fetch(&target, 299, SMALL)), Err(ShardError::NotFound));
     drop(target);
-    check(&open(bench.disk.clone(), requested).unwrap(), |number| number < 250, 0..300);
+    check(&open(fixture.disk.clone(), config).unwrap(), |number| number < 250, 0..300);
 }

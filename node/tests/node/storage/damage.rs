@@ -19,18 +19,18 @@ fn flipped_bit_damages_only_its_record() {
     let offsets = [0, 9, 17, 25, 57, 64, 65, 90, 110, 120, 128, 140, 300, 5000, 30_000];
     for rebuild in [false, true] {
         for offset in offsets {
-            let mut bench = Fixture::new();
-            let target = create(bench.disk.clone(), settings(SEGMENT, 4)).unwrap();
+            let mut fixture = Fixture::new();
+            let target = create(fixture.disk.clone(), settings(SEGMENT, 4)).unwrap();
             for number in 0..3 {
                 assert_eq!(store(&target, number, bytes), Ok(()));
             }
             let at = FIRST_RECORD as usize + length + offset;
-            bench.disk.damage(&file_name(0), |contents| contents[at] ^= 4);
+            fixture.disk.damage(&file_name(0), |contents| contents[at] ^= 4);
             let (target, lost) = if rebuild {
                 drop(target);
-                bench.cut_power(0, None);
+                fixture.cut_power(0, None);
                 // Past the torn tail's rule a record of the last segment that does not verify was never there.
-                (open(bench.disk.clone(), settings(SEGMENT, 4)).unwrap(), ShardError::NotFound)
+                (open(fixture.disk.clone(), settings(SEGMENT, 4)).unwrap(), ShardError::NotFound)
             } else {
                 (target, ShardError::Damaged)
             };
@@ -51,14 +51,14 @@ fn flipped_bit_damages_only_its_record() {
 
 #[test]
 fn record_erased_as_torn_is_reported_to_repair() {
-    let (mut bench, bytes) = (Fixture::new(), 40_000 / 64 * 64);
-    let target = create(bench.disk.clone(), settings(SEGMENT, 4)).unwrap();
+    let (mut fixture, bytes) = (Fixture::new(), 40_000 / 64 * 64);
+    let target = create(fixture.disk.clone(), settings(SEGMENT, 4)).unwrap();
     (0..3).for_each(|number| assert_eq!(store(&target, number, bytes), Ok(())));
     let in_payload = FIRST_RECORD as usize + record_bytes(bytes) + 30_000;
-    bench.disk.damage(&file_name(0), |contents| contents[in_payload] ^= 4);
+    fixture.disk.damage(&file_name(0), |contents| contents[in_payload] ^= 4);
     drop(target);
-    bench.cut_power(0, None);
-    let target = open(bench.disk.clone(), settings(SEGMENT, 4)).unwrap();
+    fixture.cut_power(0, None);
+    let target = open(fixture.disk.clone(), settings(SEGMENT, 4)).unwrap();
     assert_eq!(target.damaged(), [key(1, bytes)]);
     assert_eq!(store(&target, 1, bytes), Ok(()));
     assert_eq!(target.damaged(), []);
@@ -66,19 +66,19 @@ fn record_erased_as_torn_is_reported_to_repair() {
 
 #[test]
 fn torn_copy_never_replaces_earlier_intact_copy() {
-    let (mut bench, bytes) = (Fixture::new(), 40_000 / 64 * 64);
-    let target = create(bench.disk.clone(), settings(SEGMENT, 8)).unwrap();
+    let (mut fixture, bytes) = (Fixture::new(), 40_000 / 64 * 64);
+    let target = create(fixture.disk.clone(), settings(SEGMENT, 8)).unwrap();
     assert_eq!(store(&target, 1, bytes), Ok(()));
     // Another copy, as of a shard that is moved or rebuilt; whole ones lie behind it.
     target.mark_missing(key(1, bytes));
     assert_eq!((store(&target, 1, bytes), store(&target, 2, SMALL)), (Ok(()), Ok(())));
     drop(target);
     let torn = FIRST_RECORD as usize + record_bytes(bytes) + 4096;
-    bench.disk.damage(&file_name(0), |contents| contents[torn..torn + 4096].fill(0));
+    fixture.disk.damage(&file_name(0), |contents| contents[torn..torn + 4096].fill(0));
     // The second time the torn copy lies in a segment whose payloads are not looked at any more.
     for _ in 0..2 {
-        bench.cut_power(0, None);
-        let target = open(bench.disk.clone(), settings(SEGMENT, 8)).unwrap();
+        fixture.cut_power(0, None);
+        let target = open(fixture.disk.clone(), settings(SEGMENT, 8)).unwrap();
         assert_eq!((fetch(&target, 1, bytes), fetch(&target, 2, SMALL)), (Ok(()), Ok(())));
         (10..80).for_each(|number| assert_eq!(store(&target, number, SMALL), Ok(())));
     }
@@ -90,20 +90,20 @@ fn unreadable_data_at_start_is_not_erased_or_overwritten() {
     let length = record_bytes(bytes);
     // In the payload of the second record, and in the head of the last one.
     for (bad, hit, marked) in [(length + 8192, 1, vec![key(1, bytes)]), (2 * length, 2, vec![])] {
-        let mut bench = Fixture::new();
-        let target = create(bench.disk.clone(), settings(SEGMENT, 4)).unwrap();
+        let mut fixture = Fixture::new();
+        let target = create(fixture.disk.clone(), settings(SEGMENT, 4)).unwrap();
         (0..3).for_each(|number| assert_eq!(store(&target, number, bytes), Ok(())));
         drop(target);
-        bench.cut_power(0, None);
+        fixture.cut_power(0, None);
         let unreadable_at = Some(u64::from(FIRST_RECORD) + bad as u64);
-        bench.disk.set_faults(Faults { unreadable_at, ..Faults::default() });
-        let target = open(bench.disk.clone(), settings(SEGMENT, 4)).unwrap();
+        fixture.disk.set_faults(Faults { unreadable_at, ..Faults::default() });
+        let target = open(fixture.disk.clone(), settings(SEGMENT, 4)).unwrap();
         assert_eq!(target.damaged(), marked);
         assert!(fetch(&target, hit, bytes).is_err());
         assert_eq!(store(&target, 3, bytes), Ok(()));
         drop(target);
-        bench.cut_power(0, None);
-        let target = open(bench.disk.clone(), settings(SEGMENT, 4)).unwrap();
+        fixture.cut_power(0, None);
+        let target = open(fixture.disk.clone(), settings(SEGMENT, 4)).unwrap();
         (0..4)
             .for_each(|number| assert_eq!(fetch(&target, number, bytes), Ok(()), "{number}, {hit} was hit"));
     }
@@ -112,10 +112,10 @@ fn unreadable_data_at_start_is_not_erased_or_overwritten() {
 #[test]
 fn only_requested_blocks_are_verified() {
     let bytes = 100_032;
-    let bench = Fixture::new();
-    let target = create(bench.disk.clone(), settings(SEGMENT, 4)).unwrap();
+    let fixture = Fixture::new();
+    let target = create(fixture.disk.clone(), settings(SEGMENT, 4)).unwrap();
     assert_eq!(store(&target, 1, bytes), Ok(()));
-    bench.disk.damage(&file_name(0), |contents| contents[FIRST_RECORD as usize + 50_000] ^= 1);
+    fixture.disk.damage(&file_name(0), |contents| contents[FIRST_RECORD as usize + 50_000] ^= 1);
     let block = CRC_BLOCK_BYTES as u32;
     assert!(fetch_range(&target, key(1, bytes), 0, block).is_ok());
     assert_eq!(fetch_range(&target, key(1, bytes), 3 * block, block), Err(ShardError::Damaged));
@@ -124,120 +124,120 @@ fn only_requested_blocks_are_verified() {
 
 #[test]
 fn stale_and_misdirected_records_are_recognised() {
-    let bench = Fixture::new();
-    let target = create(bench.disk.clone(), settings(SEGMENT, 4)).unwrap();
+    let fixture = Fixture::new();
+    let target = create(fixture.disk.clone(), settings(SEGMENT, 4)).unwrap();
     assert_eq!(store(&target, 1, SMALL), Ok(()));
     assert_eq!(store(&target, 2, SMALL), Ok(()));
     // A write that the disk acknowledged and never did: the space still holds zeroes.
-    bench.wait_until_idle();
-    bench.disk.set_faults(Faults { lose_write_after: Some(0), ..Faults::default() });
+    fixture.wait_until_idle();
+    fixture.disk.set_faults(Faults { lose_write_after: Some(0), ..Faults::default() });
     assert_eq!(store(&target, 3, SMALL), Ok(()));
     assert_eq!(fetch(&target, 3, SMALL), Err(ShardError::Damaged));
     // A whole good record, in the wrong place.
     let (from, length) = (FIRST_RECORD as usize, record_bytes(SMALL));
-    bench.disk.damage(&file_name(0), |contents| contents.copy_within(from..from + length, from + length));
+    fixture.disk.damage(&file_name(0), |contents| contents.copy_within(from..from + length, from + length));
     assert_eq!(fetch(&target, 2, SMALL), Err(ShardError::Damaged));
     assert_eq!(fetch(&target, 1, SMALL), Ok(()));
 }
 
 #[test]
 fn misdirected_block_damages_only_the_record_it_hit() {
-    let mut bench = Fixture::new();
-    let target = create(bench.disk.clone(), settings(SEGMENT, 4)).unwrap();
+    let mut fixture = Fixture::new();
+    let target = create(fixture.disk.clone(), settings(SEGMENT, 4)).unwrap();
     (0..10).for_each(|number| assert_eq!(store(&target, number, SMALL), Ok(())));
     drop(target);
     // The head of the ninth record, with a higher number than those behind the place where it lies now.
     let (from, length) = (FIRST_RECORD as usize, record_bytes(SMALL));
-    let (astray, hit) = (from + 8 * length, from + 2 * length);
-    bench.disk.damage(&file_name(0), |contents| contents.copy_within(astray..astray + 4096, hit));
-    bench.cut_power(0, None);
-    let target = open(bench.disk.clone(), settings(SEGMENT, 4)).unwrap();
+    let (source, hit) = (from + 8 * length, from + 2 * length);
+    fixture.disk.damage(&file_name(0), |contents| contents.copy_within(source..source + 4096, hit));
+    fixture.cut_power(0, None);
+    let target = open(fixture.disk.clone(), settings(SEGMENT, 4)).unwrap();
     let lost: Vec<_> = (0..10).filter(|number| fetch(&target, *number, SMALL) != Ok(())).collect();
     assert_eq!(lost, [2]);
 }
 
 #[test]
 fn read_error_fails_only_that_read() {
-    let bench = Fixture::new();
-    let target = create(bench.disk.clone(), settings(SEGMENT, 4)).unwrap();
+    let fixture = Fixture::new();
+    let target = create(fixture.disk.clone(), settings(SEGMENT, 4)).unwrap();
     assert_eq!(store(&target, 1, SMALL), Ok(()));
-    bench.disk.set_faults(Faults { fail_reads: true, ..Faults::default() });
+    fixture.disk.set_faults(Faults { fail_reads: true, ..Faults::default() });
     assert_eq!(fetch(&target, 1, SMALL), Err(ShardError::Disk));
     assert_eq!(verify(&target, 1, SMALL), Err(ShardError::Disk));
-    bench.disk.set_faults(Faults::default());
+    fixture.disk.set_faults(Faults::default());
     assert_eq!(fetch(&target, 1, SMALL), Ok(()));
     assert!(target.status().healthy);
 }
 
 #[test]
 fn a_damaged_segment_header_loses_no_other_segment() {
-    let mut bench = Fixture::new();
-    let requested = settings(SEGMENT, 8);
-    let target = create(bench.disk.clone(), requested).unwrap();
+    let mut fixture = Fixture::new();
+    let config = settings(SEGMENT, 8);
+    let target = create(fixture.disk.clone(), config).unwrap();
     for number in 0..150 {
         assert_eq!(store(&target, number, SMALL), Ok(()));
     }
     drop(target);
-    bench.disk.damage(&file_name(0), |contents| contents[..4096].fill(0));
-    bench.cut_power(0, None);
-    let target = open(bench.disk.clone(), requested).unwrap();
+    fixture.disk.damage(&file_name(0), |contents| contents[..4096].fill(0));
+    fixture.cut_power(0, None);
+    let target = open(fixture.disk.clone(), config).unwrap();
     assert!(
         (0..150).all(|number| fetch(&target, number, SMALL) == Ok(())),
         "the second copy of the header serves"
     );
     drop(target);
-    bench.disk.damage(&file_name(0), |contents| contents[..8192].fill(0));
-    bench.cut_power(0, None);
-    let target = open(bench.disk.clone(), requested).unwrap();
+    fixture.disk.damage(&file_name(0), |contents| contents[..8192].fill(0));
+    fixture.cut_power(0, None);
+    let target = open(fixture.disk.clone(), config).unwrap();
     let lost = (0..150).filter(|number| fetch(&target, *number, SMALL) != Ok(())).count();
     assert_eq!(lost as u32, (SEGMENT - FIRST_RECORD) / record_bytes(SMALL) as u32);
-    assert!(bench.disk.names().iter().any(|name| name.starts_with("damaged-")), "set aside, not removed");
+    assert!(fixture.disk.names().iter().any(|name| name.starts_with("damaged-")), "set aside, not removed");
     assert_eq!(store(&target, 0, SMALL), Ok(()));
     assert_eq!(fetch(&target, 0, SMALL), Ok(()));
 }
 
 #[test]
 fn lost_active_segment_affects_no_others_across_reopens() {
-    let (mut bench, requested) = (Fixture::new(), settings(SEGMENT, 8));
-    let target = create(bench.disk.clone(), requested).unwrap();
-    let in_one = u64::from(SEGMENT - FIRST_RECORD) / record_bytes(SMALL) as u64;
-    (0..in_one + 5).for_each(|number| assert_eq!(store(&target, number, SMALL), Ok(())));
+    let (mut fixture, config) = (Fixture::new(), settings(SEGMENT, 8));
+    let target = create(fixture.disk.clone(), config).unwrap();
+    let records_per_segment = u64::from(SEGMENT - FIRST_RECORD) / record_bytes(SMALL) as u64;
+    (0..records_per_segment + 5).for_each(|number| assert_eq!(store(&target, number, SMALL), Ok(())));
     // The segment after it is made ahead.
-    while !bench.disk.names().contains(&file_name(2)) {
+    while !fixture.disk.names().contains(&file_name(2)) {
         std::thread::sleep(Duration::from_millis(10));
     }
     drop(target);
-    let checkpoint = bench.dir.path().join("checkpoint");
-    copy_dir(&bench.index_dir(), &checkpoint);
-    bench.disk.damage(&file_name(1), |contents| contents[..8192].fill(0));
+    let checkpoint = fixture.dir.path().join("checkpoint");
+    copy_dir(&fixture.index_dir(), &checkpoint);
+    fixture.disk.damage(&file_name(1), |contents| contents[..8192].fill(0));
     for time in 0..3 {
-        let target = open(bench.disk.clone(), requested).unwrap();
-        assert_eq!(target.status().shards, in_one, "opened {time} times before");
-        assert!((0..in_one).all(|number| fetch(&target, number, SMALL) == Ok(())));
+        let target = open(fixture.disk.clone(), config).unwrap();
+        assert_eq!(target.status().shards, records_per_segment, "opened {time} times before");
+        assert!((0..records_per_segment).all(|number| fetch(&target, number, SMALL) == Ok(())));
     }
-    let target = open(bench.disk.clone(), requested).unwrap();
+    let target = open(fixture.disk.clone(), config).unwrap();
     assert_eq!(store(&target, 1000, SMALL), Ok(()));
     drop(target);
     // As if it had crashed before there was another checkpoint.
-    bench.cut_power(0, Some(&checkpoint));
-    let target = open(bench.disk.clone(), requested).unwrap();
-    assert!((0..in_one).chain([1000]).all(|number| fetch(&target, number, SMALL) == Ok(())));
+    fixture.cut_power(0, Some(&checkpoint));
+    let target = open(fixture.disk.clone(), config).unwrap();
+    assert!((0..records_per_segment).chain([1000]).all(|number| fetch(&target, number, SMALL) == Ok(())));
 }
 
 #[test]
 fn unreadable_header_quarantines_segment_and_many_fail_the_open() {
-    let (bench, bytes, requested) = (Fixture::new(), 40_000 / 64 * 64, settings(SEGMENT, 40));
-    let target = create(bench.disk.clone(), requested).unwrap();
+    let (fixture, bytes, config) = (Fixture::new(), 40_000 / 64 * 64, settings(SEGMENT, 40));
+    let target = create(fixture.disk.clone(), config).unwrap();
     (0..60).for_each(|number| assert_eq!(store(&target, number, bytes), Ok(())));
     drop(target);
     let open_failing = |segments, reads| {
-        bench.disk.set_faults(Faults { fail_segment_reads: (segments, reads), ..Faults::default() });
-        let opened = open(bench.disk.clone(), requested);
-        bench.disk.set_faults(Faults::default());
+        fixture.disk.set_faults(Faults { fail_segment_reads: (segments, reads), ..Faults::default() });
+        let opened = open(fixture.disk.clone(), config);
+        fixture.disk.set_faults(Faults::default());
         opened
     };
     let lost = |target: &TestTarget| (0..60).filter(|number| fetch(target, *number, bytes) != Ok(())).count();
-    let quarantined = || bench.disk.names().iter().filter(|name| name.starts_with("damaged-")).count();
+    let quarantined = || fixture.disk.names().iter().filter(|name| name.starts_with("damaged-")).count();
     for too_many in [9, u32::MAX] {
         let error = open_failing(too_many, u32::MAX).err().unwrap();
         assert!(error.is_loss(), "out of service, and its shards are rebuilt: {error}");
@@ -246,23 +246,23 @@ fn unreadable_header_quarantines_segment_and_many_fail_the_open() {
     let target = open_failing(1, 2).unwrap();
     assert_eq!((lost(&target), quarantined()), (0, 0), "a fault that passed");
     drop(target);
-    let in_one = (SEGMENT - FIRST_RECORD) as usize / record_bytes(bytes);
+    let records_per_segment = (SEGMENT - FIRST_RECORD) as usize / record_bytes(bytes);
     let target = open_failing(1, u32::MAX).unwrap();
-    assert_eq!((lost(&target), quarantined()), (in_one, 1));
+    assert_eq!((lost(&target), quarantined()), (records_per_segment, 1));
     // Another segment gets its number, and the same happens to that one.
     (60..120).for_each(|number| assert_eq!(store(&target, number, bytes), Ok(())));
     drop(target);
-    assert!(bench.disk.names().contains(&file_name(0)));
+    assert!(fixture.disk.names().contains(&file_name(0)));
     drop(open_failing(1, u32::MAX).unwrap());
     assert_eq!(quarantined(), 2, "nothing is written over");
 }
 
 #[test]
 fn unreadable_copy_is_queued_for_repair_and_many_poison_the_disk() {
-    let bench = Fixture::new();
-    let target = create(bench.disk.clone(), settings(SEGMENT, 4)).unwrap();
+    let fixture = Fixture::new();
+    let target = create(fixture.disk.clone(), settings(SEGMENT, 4)).unwrap();
     (0..10).for_each(|number| assert_eq!(store(&target, number, SMALL), Ok(())));
-    bench.disk.set_faults(Faults { fail_reads: true, ..Faults::default() });
+    fixture.disk.set_faults(Faults { fail_reads: true, ..Faults::default() });
     assert!((0..20).all(|_| verify(&target, 0, SMALL) == Err(ShardError::Disk)));
     assert_eq!(fetch(&target, 1, SMALL), Err(ShardError::Disk));
     let mut marked = target.damaged();
@@ -271,13 +271,13 @@ fn unreadable_copy_is_queued_for_repair_and_many_poison_the_disk() {
     assert!(!target.is_poisoned(), "one bad place is not a bad disk");
 
     // A disk that got better: nothing has to be done. One that did not: the shard is stored again, elsewhere.
-    bench.disk.set_faults(Faults::default());
+    fixture.disk.set_faults(Faults::default());
     assert_eq!(verify(&target, 0, SMALL), Ok(()));
     assert_eq!(target.damaged(), [key(1, SMALL)]);
     assert_eq!(store(&target, 1, SMALL), Ok(()));
     assert_eq!((target.damaged(), target.status().shards), (Vec::new(), 10));
 
-    bench.disk.set_faults(Faults { fail_reads: true, ..Faults::default() });
+    fixture.disk.set_faults(Faults { fail_reads: true, ..Faults::default() });
     assert!((0..8).all(|number| verify(&target, number, SMALL) == Err(ShardError::Disk)));
     assert_eq!(verify(&target, 8, SMALL), Err(ShardError::Disk));
     assert!(target.is_poisoned(), "nine different places");
@@ -286,8 +286,8 @@ fn unreadable_copy_is_queued_for_repair_and_many_poison_the_disk() {
 
 #[test]
 fn missing_and_unreferenced_shards_are_marked() {
-    let bench = Fixture::new();
-    let target = create(bench.disk.clone(), settings(SEGMENT, 4)).unwrap();
+    let fixture = Fixture::new();
+    let target = create(fixture.disk.clone(), settings(SEGMENT, 4)).unwrap();
     assert_eq!(store(&target, 1, SMALL), Ok(()));
     let (present, missing) = (key(1, SMALL), key(2, SMALL));
     assert_eq!(target.missing(vec![present, missing]), Ok(vec![missing]));
@@ -296,7 +296,7 @@ fn missing_and_unreferenced_shards_are_marked() {
     assert_eq!(store(&target, 2, SMALL), Ok(()));
     assert_eq!((target.damaged(), target.missing(vec![missing])), (Vec::new(), Ok(Vec::new())));
 
-    bench.disk.damage(&file_name(0), |contents| contents[FIRST_RECORD as usize + 200] ^= 1);
+    fixture.disk.damage(&file_name(0), |contents| contents[FIRST_RECORD as usize + 200] ^= 1);
     assert_eq!(verify(&target, 1, SMALL), Err(ShardError::Damaged));
     assert_eq!(target.damaged(), [present]);
     target.mark_unreferenced(&present);
@@ -307,14 +307,14 @@ fn missing_and_unreferenced_shards_are_marked() {
 
 #[test]
 fn no_copy_is_trusted_when_damage_list_overflows() {
-    let bench = Fixture::new();
-    let target = create(bench.disk.clone(), settings(SEGMENT, 4)).unwrap();
+    let fixture = Fixture::new();
+    let target = create(fixture.disk.clone(), settings(SEGMENT, 4)).unwrap();
     assert_eq!(store(&target, 1, SMALL), Ok(()));
     for counter in 1000..1000 + (64 << 10) {
         let present = key(1, SMALL);
         target.mark_missing(ShardKey { stripe: StripeId { counter, ..present.stripe }, ..present });
     }
-    bench.disk.damage(&file_name(0), |contents| contents[FIRST_RECORD as usize + 200] ^= 1);
+    fixture.disk.damage(&file_name(0), |contents| contents[FIRST_RECORD as usize + 200] ^= 1);
     assert_eq!(verify(&target, 1, SMALL), Err(ShardError::Damaged));
     assert_eq!(store(&target, 1, SMALL), Ok(()));
     assert_eq!(verify(&target, 1, SMALL), Ok(()), "what is rebuilt is stored");
@@ -322,17 +322,17 @@ fn no_copy_is_trusted_when_damage_list_overflows() {
 
 #[test]
 fn lost_segments_copies_are_listed_until_tombstoned() {
-    let mut bench = Fixture::new();
-    let requested = settings(SEGMENT, 8);
-    let target = create(bench.disk.clone(), requested).unwrap();
+    let mut fixture = Fixture::new();
+    let config = settings(SEGMENT, 8);
+    let target = create(fixture.disk.clone(), config).unwrap();
     for number in 0..60 {
         assert_eq!(store(&target, number, SMALL), Ok(()));
     }
     drop(target);
-    bench.disk.damage(&file_name(0), |contents| contents[..8192].fill(0));
-    let index = bench.index_dir();
-    bench.cut_power(0, Some(&index));
-    let target = open(bench.disk.clone(), requested).unwrap();
+    fixture.disk.damage(&file_name(0), |contents| contents[..8192].fill(0));
+    let index = fixture.index_dir();
+    fixture.cut_power(0, Some(&index));
+    let target = open(fixture.disk.clone(), config).unwrap();
     assert_eq!(target.copies(None, 100).unwrap().copies.len(), 60);
     assert_eq!(target.missing(vec![key(0, SMALL)]), Ok(vec![key(0, SMALL)]), "scrub finds it missing");
     assert_eq!(delete(&target, (0..60).map(|number| key(number, SMALL)).collect()), Ok(()));

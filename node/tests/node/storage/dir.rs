@@ -9,10 +9,10 @@ use tenfour_types::{ClusterId, NodeId, TargetId};
 
 #[test]
 fn removed_directory_is_detected_before_acknowledgement() {
-    let bench = Fixture::new();
-    let target = create(bench.disk.clone(), settings(SEGMENT, 4)).unwrap();
+    let fixture = Fixture::new();
+    let target = create(fixture.disk.clone(), settings(SEGMENT, 4)).unwrap();
     assert_eq!(store(&target, 1, SMALL), Ok(()));
-    bench.disk.remove_dir();
+    fixture.disk.remove_dir();
     assert_eq!(store(&target, 2, SMALL), Err(ShardError::TargetOut));
     assert!(target.is_poisoned());
 }
@@ -46,16 +46,16 @@ fn a_real_dir_removed_moved_or_replaced_is_noticed() {
 fn foreign_directory_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let disk = || RealDisk::open(dir.path()).unwrap();
-    let requested = settings(8 << 20, 4);
-    assert!(matches!(open(disk(), requested), Err(OpenError::Missing)));
-    let target = create(disk(), requested).unwrap();
-    assert!(matches!(open(disk(), requested), Err(OpenError::InUse)));
+    let config = settings(8 << 20, 4);
+    assert!(matches!(open(disk(), config), Err(OpenError::Missing)));
+    let target = create(disk(), config).unwrap();
+    assert!(matches!(open(disk(), config), Err(OpenError::InUse)));
     drop(target);
-    assert!(matches!(create(disk(), requested), Err(OpenError::Exists { target: TARGET })));
-    let other = TargetSettings { cluster: ClusterId([1; 16]), ..requested };
+    assert!(matches!(create(disk(), config), Err(OpenError::Exists { target: TARGET })));
+    let other = TargetSettings { cluster: ClusterId([1; 16]), ..config };
     assert!(matches!(open(disk(), other), Err(OpenError::WrongCluster { found: CLUSTER, .. })));
     for other in
-        [TargetSettings { target: TargetId(1), ..requested }, TargetSettings { node: NodeId(1), ..requested }]
+        [TargetSettings { target: TargetId(1), ..config }, TargetSettings { node: NodeId(1), ..config }]
     {
         assert!(matches!(open(disk(), other), Err(OpenError::WrongTarget { found: (NODE, TARGET), .. })));
     }
@@ -64,38 +64,38 @@ fn foreign_directory_is_rejected() {
     let mut one_copy = good.clone();
     one_copy[..4096].fill(0xff);
     std::fs::write(&superblock, &one_copy).unwrap();
-    drop(open(disk(), requested).unwrap());
+    drop(open(disk(), config).unwrap());
     std::fs::write(&superblock, vec![0; good.len()]).unwrap();
-    assert!(matches!(open(disk(), requested), Err(OpenError::SuperblockDamaged)));
+    assert!(matches!(open(disk(), config), Err(OpenError::SuperblockDamaged)));
     std::fs::remove_file(&superblock).unwrap();
-    assert!(matches!(open(disk(), requested), Err(OpenError::Missing)));
-    assert!(matches!(create(disk(), requested), Err(OpenError::NotEmpty)));
+    assert!(matches!(open(disk(), config), Err(OpenError::Missing)));
+    assert!(matches!(create(disk(), config), Err(OpenError::NotEmpty)));
 }
 
 #[test]
 fn unreadable_superblock_is_not_treated_as_damaged_or_replaced() {
-    let bench = Fixture::new();
-    drop(create(bench.disk.clone(), settings(SEGMENT, 4)).unwrap());
-    bench.disk.set_faults(Faults { fail_reads: true, ..Faults::default() });
+    let fixture = Fixture::new();
+    drop(create(fixture.disk.clone(), settings(SEGMENT, 4)).unwrap());
+    fixture.disk.set_faults(Faults { fail_reads: true, ..Faults::default() });
     for rejected in
-        [open(bench.disk.clone(), settings(SEGMENT, 4)), create(bench.disk.clone(), settings(SEGMENT, 4))]
+        [open(fixture.disk.clone(), settings(SEGMENT, 4)), create(fixture.disk.clone(), settings(SEGMENT, 4))]
     {
         assert!(matches!(rejected, Err(OpenError::Disk(_))), "{:?}", rejected.err());
     }
-    bench.disk.set_faults(Faults::default());
-    drop(open(bench.disk.clone(), settings(SEGMENT, 4)).unwrap());
+    fixture.disk.set_faults(Faults::default());
+    drop(open(fixture.disk.clone(), settings(SEGMENT, 4)).unwrap());
 }
 
 #[test]
 fn interrupted_creation_can_be_retried() {
-    let mut bench = Fixture::new();
-    bench.disk.set_faults(Faults { fail_flush_after: Some(0), ..Faults::default() });
-    assert!(create(bench.disk.clone(), settings(SEGMENT, 4)).is_err());
-    bench.cut_power(3, None);
+    let mut fixture = Fixture::new();
+    fixture.disk.set_faults(Faults { fail_flush_after: Some(0), ..Faults::default() });
+    assert!(create(fixture.disk.clone(), settings(SEGMENT, 4)).is_err());
+    fixture.cut_power(3, None);
     assert!(matches!(
-        open(bench.disk.clone(), settings(SEGMENT, 4)),
+        open(fixture.disk.clone(), settings(SEGMENT, 4)),
         Err(OpenError::Missing | OpenError::SuperblockDamaged)
     ));
-    let target = create(bench.disk.clone(), settings(SEGMENT, 4)).unwrap();
+    let target = create(fixture.disk.clone(), settings(SEGMENT, 4)).unwrap();
     assert_eq!(store(&target, 1, SMALL), Ok(()));
 }

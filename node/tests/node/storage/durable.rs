@@ -15,18 +15,18 @@ use tenfour_types::shard_service::ShardError;
 
 #[test]
 fn group_flush_precedes_every_acknowledgement() {
-    let bench = Fixture::new();
-    let target = create(bench.disk.clone(), settings(4 << 20, 4)).unwrap();
+    let fixture = Fixture::new();
+    let target = create(fixture.disk.clone(), settings(4 << 20, 4)).unwrap();
     assert_eq!(store(&target, 0, SMALL), Ok(()));
-    bench.wait_until_idle();
+    fixture.wait_until_idle();
     let before = target.status().flushes;
     for number in 1..=20 {
-        let (_, flushes) = bench.disk.counts();
+        let (_, flushes) = fixture.disk.counts();
         assert_eq!(store(&target, number, SMALL), Ok(()));
-        assert!(bench.disk.counts().1 > flushes, "acknowledged without a flush");
+        assert!(fixture.disk.counts().1 > flushes, "acknowledged without a flush");
     }
     assert_eq!(target.status().flushes - before, 20, "one after the other: a flush each");
-    bench.disk.set_faults(Faults { flush_delay: Duration::from_millis(20), ..Faults::default() });
+    fixture.disk.set_faults(Faults { flush_delay: Duration::from_millis(20), ..Faults::default() });
     let before = target.status().flushes;
     let responses: Vec<_> = (100..200).map(|number| start_store(&target, number, SMALL)).collect();
     assert!(responses.iter().all(|response| wait(response) == Ok(())));
@@ -36,20 +36,20 @@ fn group_flush_precedes_every_acknowledgement() {
 
 #[test]
 fn failed_flush_acknowledges_nothing_and_poisons_permanently() {
-    let mut bench = Fixture::new();
+    let mut fixture = Fixture::new();
     let poisoned = Arc::new(AtomicU32::new(0));
     let count = Arc::clone(&poisoned);
     let on_poison = Arc::new(move |target| {
         assert_eq!(target, TARGET);
         count.fetch_add(1, Ordering::SeqCst);
     });
-    let target = Target::create(bench.disk.clone(), settings(SEGMENT, 4), on_poison).unwrap();
+    let target = Target::create(fixture.disk.clone(), settings(SEGMENT, 4), on_poison).unwrap();
     assert_eq!(store(&target, 1, SMALL), Ok(()));
-    bench.wait_until_idle();
-    bench.disk.set_faults(Faults { fail_flush_after: Some(0), ..Faults::default() });
+    fixture.wait_until_idle();
+    fixture.disk.set_faults(Faults { fail_flush_after: Some(0), ..Faults::default() });
     assert_eq!(store(&target, 2, SMALL), Err(ShardError::TargetOut));
     // The disk's next flush would succeed: the target must not try.
-    let (writes, flushes) = bench.disk.counts();
+    let (writes, flushes) = fixture.disk.counts();
     assert_eq!(store(&target, 3, SMALL), Err(ShardError::TargetOut));
     assert_eq!(
         fetch(&target, 1, SMALL),
@@ -62,10 +62,10 @@ fn failed_flush_acknowledges_nothing_and_poisons_permanently() {
     assert!(!target.status().healthy);
     assert!(target.poison_reason().unwrap().contains("flush"));
     drop(target);
-    assert_eq!(bench.disk.counts(), (writes, flushes), "a poisoned target touched the disk");
+    assert_eq!(fixture.disk.counts(), (writes, flushes), "a poisoned target touched the disk");
     assert_eq!(poisoned.load(Ordering::SeqCst), 1);
-    bench.cut_power(0, None);
-    let target = open(bench.disk.clone(), settings(SEGMENT, 4)).unwrap();
+    fixture.cut_power(0, None);
+    let target = open(fixture.disk.clone(), settings(SEGMENT, 4)).unwrap();
     assert_eq!(fetch(&target, 1, SMALL), Ok(()));
     assert_eq!(fetch(&target, 2, SMALL), Err(ShardError::NotFound));
 }
@@ -73,12 +73,12 @@ fn failed_flush_acknowledges_nothing_and_poisons_permanently() {
 #[test]
 fn a_failed_or_torn_write_poisons_and_leaves_no_half_shard() {
     for torn in [false, true] {
-        let mut bench = Fixture::new();
-        let target = create(bench.disk.clone(), settings(SEGMENT, 4)).unwrap();
+        let mut fixture = Fixture::new();
+        let target = create(fixture.disk.clone(), settings(SEGMENT, 4)).unwrap();
         assert_eq!(store(&target, 1, SMALL), Ok(()));
-        bench.wait_until_idle();
+        fixture.wait_until_idle();
         let faults = Faults::default();
-        bench.disk.set_faults(if torn {
+        fixture.disk.set_faults(if torn {
             Faults { tear_write_after: Some(0), ..faults }
         } else {
             Faults { fail_writes_after: Some(0), ..faults }
@@ -86,7 +86,7 @@ fn a_failed_or_torn_write_poisons_and_leaves_no_half_shard() {
         assert_eq!(store(&target, 2, 40_000), Err(ShardError::TargetOut));
         drop(target);
         for seed in 0..8 {
-            let mut again = Fixture { disk: bench.disk.clone(), ..Fixture::new() };
+            let mut again = Fixture { disk: fixture.disk.clone(), ..Fixture::new() };
             again.cut_power(seed, None);
             let target = open(again.disk.clone(), settings(SEGMENT, 4)).unwrap();
             assert_eq!(fetch(&target, 1, SMALL), Ok(()));
@@ -94,52 +94,52 @@ fn a_failed_or_torn_write_poisons_and_leaves_no_half_shard() {
             assert_eq!(store(&target, 2, 40_000), Ok(()));
             assert_eq!(fetch(&target, 2, 40_000), Ok(()));
         }
-        bench.cut_power(1, None);
+        fixture.cut_power(1, None);
     }
 }
 
 #[test]
 fn recovery_flushes_unflushed_records() {
-    let mut bench = Fixture::new();
-    let target = create(bench.disk.clone(), settings(SEGMENT, 4)).unwrap();
+    let mut fixture = Fixture::new();
+    let target = create(fixture.disk.clone(), settings(SEGMENT, 4)).unwrap();
     assert_eq!(store(&target, 1, SMALL), Ok(()));
-    bench.wait_until_idle();
-    bench.disk.set_faults(Faults { flush_delay: Duration::from_millis(300), ..Faults::default() });
-    let (writes, _) = bench.disk.counts();
+    fixture.wait_until_idle();
+    fixture.disk.set_faults(Faults { flush_delay: Duration::from_millis(300), ..Faults::default() });
+    let (writes, _) = fixture.disk.counts();
     let response = start_store(&target, 2, SMALL);
-    while bench.disk.counts().0 == writes {
+    while fixture.disk.counts().0 == writes {
         std::thread::sleep(Duration::from_millis(1));
     }
-    let died = bench.disk.after_process_death(&bench.dir.path().join("index-died"));
+    let died = fixture.disk.after_process_death(&fixture.dir.path().join("index-died"));
     assert_eq!(wait(&response), Ok(()));
     let lost =
-        Fixture { disk: died.after_power_cut(0, &bench.dir.path().join("index-lost")), ..Fixture::new() };
+        Fixture { disk: died.after_power_cut(0, &fixture.dir.path().join("index-lost")), ..Fixture::new() };
     let target = open(lost.disk.clone(), settings(SEGMENT, 4)).unwrap();
     assert_eq!(fetch(&target, 2, SMALL), Err(ShardError::NotFound), "it was flushed before the process died");
-    bench.disk = died;
+    fixture.disk = died;
     // Long enough that no other flush, of zeroes written ahead, comes before the power cut.
-    bench.disk.set_faults(Faults { flush_delay: Duration::from_millis(300), ..Faults::default() });
-    let target = open(bench.disk.clone(), settings(SEGMENT, 4)).unwrap();
+    fixture.disk.set_faults(Faults { flush_delay: Duration::from_millis(300), ..Faults::default() });
+    let target = open(fixture.disk.clone(), settings(SEGMENT, 4)).unwrap();
     assert_eq!(store(&target, 2, SMALL), Ok(()));
     assert_eq!(target.status().shards, 2, "the second is a repetition");
-    bench.cut_power(0, None);
-    let target = open(bench.disk.clone(), settings(SEGMENT, 4)).unwrap();
+    fixture.cut_power(0, None);
+    let target = open(fixture.disk.clone(), settings(SEGMENT, 4)).unwrap();
     assert_eq!(fetch(&target, 2, SMALL), Ok(()));
 }
 
 #[test]
 fn storage_thread_panic_poisons_target_and_fails_waiters() {
     for call in [DiskOp::Create, DiskOp::Write, DiskOp::Read] {
-        let bench = Fixture::new();
+        let fixture = Fixture::new();
         let poisoned = Arc::new(AtomicU32::new(0));
         let count = Arc::clone(&poisoned);
         let on_poison = Arc::new(move |_| {
             count.fetch_add(1, Ordering::SeqCst);
         });
-        let target = Target::create(bench.disk.clone(), settings(SEGMENT, 4), on_poison).unwrap();
+        let target = Target::create(fixture.disk.clone(), settings(SEGMENT, 4), on_poison).unwrap();
         assert_eq!(store(&target, 0, SMALL), Ok(()));
-        bench.wait_until_idle();
-        bench.disk.set_faults(Faults { panic_at: Some(call), ..Faults::default() });
+        fixture.wait_until_idle();
+        fixture.disk.set_faults(Faults { panic_at: Some(call), ..Faults::default() });
         // The job at hand is dropped with its thread; every other one is answered.
         let responses: Vec<_> = (1..200)
             .map(|number| match call {
@@ -168,31 +168,31 @@ fn storage_thread_panic_poisons_target_and_fails_waiters() {
 
 #[test]
 fn recovery_rewrites_records_whose_flush_failed() {
-    let mut bench = Fixture::new();
-    let target = create(bench.disk.clone(), settings(SEGMENT, 4)).unwrap();
+    let mut fixture = Fixture::new();
+    let target = create(fixture.disk.clone(), settings(SEGMENT, 4)).unwrap();
     assert_eq!(store(&target, 1, SMALL), Ok(()));
-    bench.wait_until_idle();
-    bench.disk.set_faults(Faults { fail_flush_after: Some(0), ..Faults::default() });
+    fixture.wait_until_idle();
+    fixture.disk.set_faults(Faults { fail_flush_after: Some(0), ..Faults::default() });
     assert_eq!(store(&target, 2, SMALL), Err(ShardError::TargetOut));
     // Before anybody was told that the target is lost. The record can be read, and the next flush succeeds without writing it.
-    bench.disk = bench.disk.after_process_death(&bench.dir.path().join("index-died"));
-    let target = open(bench.disk.clone(), settings(SEGMENT, 4)).unwrap();
+    fixture.disk = fixture.disk.after_process_death(&fixture.dir.path().join("index-died"));
+    let target = open(fixture.disk.clone(), settings(SEGMENT, 4)).unwrap();
     assert_eq!(store(&target, 2, SMALL), Ok(()));
     assert_eq!(target.status().shards, 2, "the second is a repetition");
-    bench.cut_power(0, None);
-    let target = open(bench.disk.clone(), settings(SEGMENT, 4)).unwrap();
+    fixture.cut_power(0, None);
+    let target = open(fixture.disk.clone(), settings(SEGMENT, 4)).unwrap();
     assert_eq!(fetch(&target, 2, SMALL), Ok(()));
 }
 
 #[test]
 fn fetches_do_not_wait_for_verifies() {
-    let bench = Fixture::new();
-    let target = create(bench.disk.clone(), settings(SEGMENT, 4)).unwrap();
+    let fixture = Fixture::new();
+    let target = create(fixture.disk.clone(), settings(SEGMENT, 4)).unwrap();
     assert_eq!(store(&target, 1, SMALL), Ok(()));
-    bench.disk.set_faults(Faults { read_delay: Duration::from_millis(5), ..Faults::default() });
+    fixture.disk.set_faults(Faults { read_delay: Duration::from_millis(5), ..Faults::default() });
     let verifies: Vec<_> = (0..100).map(|_| start_verify(&target, 1, SMALL)).collect();
     assert_eq!(fetch(&target, 1, SMALL), Ok(()));
     let before = verifies.iter().filter(|response| response.try_recv().is_ok()).count();
     assert!(before < 30, "{before} copies were verified first");
-    bench.disk.set_faults(Faults::default());
+    fixture.disk.set_faults(Faults::default());
 }

@@ -26,15 +26,15 @@ fn listed(target: &TestTarget, limit: usize) -> Vec<tenfour_node::store::ShardKe
 
 #[test]
 fn shard_deleted_and_stored_again_survives_rebuild() {
-    let mut bench = Fixture::new();
-    let requested = settings(SEGMENT, 4);
-    let target = create(bench.disk.clone(), requested).unwrap();
+    let mut fixture = Fixture::new();
+    let config = settings(SEGMENT, 4);
+    let target = create(fixture.disk.clone(), config).unwrap();
     assert_eq!(store(&target, 1, SMALL), Ok(()));
     assert_eq!(delete(&target, vec![key(1, SMALL), key(2, SMALL), key(1, SMALL)]), Ok(()));
     assert_eq!(store(&target, 1, SMALL), Ok(()));
     drop(target);
-    bench.cut_power(0, None);
-    let target = open(bench.disk.clone(), requested).unwrap();
+    fixture.cut_power(0, None);
+    let target = open(fixture.disk.clone(), config).unwrap();
     assert_eq!(fetch(&target, 1, SMALL), Ok(()));
     assert_eq!(target.status().shards, 1);
 }
@@ -43,8 +43,8 @@ fn shard_deleted_and_stored_again_survives_rebuild() {
 fn the_index_dir_can_be_deleted_at_any_time() {
     let dir = tempfile::tempdir().unwrap();
     let disk = || RealDisk::open(dir.path()).unwrap();
-    let requested = settings(8 << 20, 8);
-    let target = create(disk(), requested).unwrap();
+    let config = settings(8 << 20, 8);
+    let target = create(disk(), config).unwrap();
     let responses: Vec<_> = (0..3000).map(|number| start_store(&target, number, SMALL)).collect();
     assert!(responses.iter().all(|response| wait(response) == Ok(())));
     let status = target.status();
@@ -63,7 +63,7 @@ fn the_index_dir_can_be_deleted_at_any_time() {
             }
             _ => {}
         }
-        let target = open(disk(), requested).unwrap();
+        let target = open(disk(), config).unwrap();
         assert_eq!(
             (target.status().shards, target.status().used_bytes),
             (status.shards, status.used_bytes),
@@ -75,9 +75,9 @@ fn the_index_dir_can_be_deleted_at_any_time() {
 
 #[test]
 fn listing_merges_memory_and_disk_and_omits_tombstoned() {
-    let bench = Fixture::new();
-    let requested = settings(4 << 20, 8);
-    let target = create(bench.disk.clone(), requested).unwrap();
+    let fixture = Fixture::new();
+    let config = settings(4 << 20, 8);
+    let target = create(fixture.disk.clone(), config).unwrap();
     let put = |target: &TestTarget, numbers: &[u64]| {
         let responses: Vec<_> = numbers.iter().map(|number| start_store(target, *number, SMALL)).collect();
         assert!(responses.iter().all(|response| wait(response) == Ok(())));
@@ -86,7 +86,7 @@ fn listing_merges_memory_and_disk_and_omits_tombstoned() {
     put(&target, &present.iter().copied().collect::<Vec<_>>());
     // An orderly close writes the index; what follows is in memory.
     drop(target);
-    let target = open(bench.disk.clone(), requested).unwrap();
+    let target = open(fixture.disk.clone(), config).unwrap();
     let (more, deleted): (Vec<u64>, Vec<u64>) = ((1..400).step_by(7).collect(), (0..90).collect());
     put(&target, &more);
     present.extend(&more);
@@ -108,14 +108,14 @@ fn listing_merges_memory_and_disk_and_omits_tombstoned() {
 
 #[test]
 fn stale_index_does_not_corrupt_counts_of_reused_segment() {
-    let mut bench = Fixture::new();
-    let requested = settings(SEGMENT, 4);
-    let target = create(bench.disk.clone(), requested).unwrap();
+    let mut fixture = Fixture::new();
+    let config = settings(SEGMENT, 4);
+    let target = create(fixture.disk.clone(), config).unwrap();
     (0..40).for_each(|number| assert_eq!(store(&target, number, SMALL), Ok(())));
     drop(target);
-    let old = bench.dir.path().join("old");
-    copy_dir(&bench.index_dir(), &old);
-    let target = open(bench.disk.clone(), requested).unwrap();
+    let old = fixture.dir.path().join("old");
+    copy_dir(&fixture.index_dir(), &old);
+    let target = open(fixture.disk.clone(), config).unwrap();
     assert_eq!(delete(&target, (0..40).map(|number| key(number, SMALL)).collect()), Ok(()));
     // Until the segments of the first ones, and those with their tombstones, have been used again.
     for round in 1..8 {
@@ -125,8 +125,8 @@ fn stale_index_does_not_corrupt_counts_of_reused_segment() {
     }
     let present = (2000..2040).chain(0..20);
     present.clone().for_each(|number| assert_eq!(store_when_space_is_free(&target, number), Ok(())));
-    bench.cut_power(0, Some(&old));
-    let target = open(bench.disk.clone(), requested).unwrap();
+    fixture.cut_power(0, Some(&old));
+    let target = open(fixture.disk.clone(), config).unwrap();
     assert!(present.clone().all(|number| fetch(&target, number, SMALL) == Ok(())));
     assert_eq!(target.status().shards, present.count() as u64);
 }
@@ -135,11 +135,11 @@ fn stale_index_does_not_corrupt_counts_of_reused_segment() {
 #[test]
 #[ignore = "started by the next one"]
 fn a_target_whose_index_has_no_room() {
-    let bench = Fixture::new();
-    let target = create(bench.disk.clone(), settings(SEGMENT, 4)).unwrap();
+    let fixture = Fixture::new();
+    let target = create(fixture.disk.clone(), settings(SEGMENT, 4)).unwrap();
     assert_eq!(store(&target, 1, SMALL), Ok(()));
-    bench.wait_until_idle();
-    bench.disk.set_faults(Faults { space_bytes: Some(0), ..Faults::default() });
+    fixture.wait_until_idle();
+    fixture.disk.set_faults(Faults { space_bytes: Some(0), ..Faults::default() });
     setrlimit(Resource::Fsize, Rlimit { current: Some(0), maximum: None }).unwrap();
     target.save_value("note", b"of somebody");
     assert_eq!(delete(&target, vec![key(1, SMALL)]), Ok(()));
@@ -147,9 +147,9 @@ fn a_target_whose_index_has_no_room() {
     target.close();
     println!("\npoisoned: {:?}", target.poison_reason());
     setrlimit(Resource::Fsize, Rlimit { current: None, maximum: None }).unwrap();
-    bench.disk.set_faults(Faults::default());
+    fixture.disk.set_faults(Faults::default());
     drop(target);
-    let target = open(bench.disk.clone(), settings(SEGMENT, 4)).unwrap();
+    let target = open(fixture.disk.clone(), settings(SEGMENT, 4)).unwrap();
     assert_eq!((fetch(&target, 1, SMALL), fetch(&target, 2, SMALL)), (Err(ShardError::NotFound), Ok(())));
 }
 
@@ -165,11 +165,11 @@ fn index_out_of_space_does_not_poison_target() {
 fn a_target_without_descriptors() {
     let dir = tempfile::tempdir().unwrap();
     let disk = || RealDisk::open(dir.path()).unwrap();
-    let requested = settings(SEGMENT, 64);
-    let target = create(disk(), requested).unwrap();
+    let config = settings(SEGMENT, 64);
+    let target = create(disk(), config).unwrap();
     (0..100).for_each(|number| assert_eq!(store(&target, number, SMALL), Ok(())));
     drop(target);
-    let target = open(disk(), requested).unwrap();
+    let target = open(disk(), config).unwrap();
     let original_limit = getrlimit(Resource::Nofile);
     setrlimit(Resource::Nofile, Rlimit { current: Some(0), ..original_limit }).unwrap();
     for _ in 0..20 {
@@ -196,8 +196,8 @@ fn descriptor_exhaustion_does_not_poison_target() {
 #[test]
 #[ignore = "started by the next one"]
 fn a_target_whose_index_is_closed_for_a_while() {
-    let bench = Fixture::new();
-    let target = create(bench.disk.clone(), settings(SEGMENT, 64)).unwrap();
+    let fixture = Fixture::new();
+    let target = create(fixture.disk.clone(), settings(SEGMENT, 64)).unwrap();
     let (files, length) = (getrlimit(Resource::Nofile), getrlimit(Resource::Fsize));
     setrlimit(Resource::Nofile, Rlimit { current: Some(0), ..files }).unwrap();
     setrlimit(Resource::Fsize, Rlimit { current: Some(0), ..length }).unwrap();

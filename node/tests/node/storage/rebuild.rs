@@ -11,12 +11,12 @@ use tenfour_types::shard_service::ShardError;
 
 const SETTINGS: fn() -> TargetSettings = || settings(SEGMENT, 40);
 /// Shards of which some were deleted again, in several checkpoints, and those that are left.
-fn filled(bench: &mut Fixture) -> (Vec<u64>, Vec<u64>) {
-    let target = create(bench.disk.clone(), SETTINGS()).unwrap();
+fn populate(fixture: &mut Fixture) -> (Vec<u64>, Vec<u64>) {
+    let target = create(fixture.disk.clone(), SETTINGS()).unwrap();
     let (mut present, mut deleted) = (Vec::new(), Vec::new());
     let mut target = Some(target);
     for part in 0..3 {
-        let current = target.take().unwrap_or_else(|| open(bench.disk.clone(), SETTINGS()).unwrap());
+        let current = target.take().unwrap_or_else(|| open(fixture.disk.clone(), SETTINGS()).unwrap());
         let numbers = part * 100..(part + 1) * 100;
         let responses: Vec<_> = numbers.clone().map(|number| start_store(&current, number, SMALL)).collect();
         assert!(responses.iter().all(|response| wait(response) == Ok(())));
@@ -25,7 +25,7 @@ fn filled(bench: &mut Fixture) -> (Vec<u64>, Vec<u64>) {
         present.extend(kept);
         deleted.extend(tombstoned);
         drop(current);
-        flush(&bench.index_dir(), &["rows", "meta"]).unwrap();
+        flush(&fixture.index_dir(), &["rows", "meta"]).unwrap();
     }
     (present, deleted)
 }
@@ -48,9 +48,9 @@ fn check(target: &TestTarget, present: &[u64], deleted: &[u64], what: &str) {
 
 #[test]
 fn index_damaged_anywhere_is_rebuilt() {
-    let mut bench = Fixture::new();
-    let (present, deleted) = filled(&mut bench);
-    let intact = bench.index_dir();
+    let mut fixture = Fixture::new();
+    let (present, deleted) = populate(&mut fixture);
+    let intact = fixture.index_dir();
     for path in files(&intact) {
         let name = path.strip_prefix(&intact).unwrap().to_owned();
         let length = path.metadata().unwrap().len();
@@ -61,10 +61,10 @@ fn index_damaged_anywhere_is_rebuilt() {
         for at in offsets.filter(|at| *at < length) {
             let what = format!("{} at {at} of {length}", name.display());
             println!("{what}");
-            bench.cut_power(0, Some(&intact));
-            flip(&bench.index_dir().join(&name), at);
+            fixture.cut_power(0, Some(&intact));
+            flip(&fixture.index_dir().join(&name), at);
             let target =
-                open(bench.disk.clone(), SETTINGS()).unwrap_or_else(|error| panic!("{what}: {error}"));
+                open(fixture.disk.clone(), SETTINGS()).unwrap_or_else(|error| panic!("{what}: {error}"));
             check(&target, &present, &deleted, &what);
             assert_eq!(store(&target, 1000, SMALL), Ok(()), "{what}");
             assert_eq!(delete(&target, vec![key(1000, SMALL)]), Ok(()), "{what}");
@@ -74,14 +74,14 @@ fn index_damaged_anywhere_is_rebuilt() {
 
 #[test]
 fn index_damaged_at_runtime_recovers_automatically() {
-    let mut bench = Fixture::new();
-    let (mut present, deleted) = filled(&mut bench);
-    let target = open(bench.disk.clone(), SETTINGS()).unwrap();
+    let mut fixture = Fixture::new();
+    let (mut present, deleted) = populate(&mut fixture);
+    let target = open(fixture.disk.clone(), SETTINGS()).unwrap();
     // What nobody but the target's memory knows: a shard that is missing, and rows of no checkpoint.
     target.mark_missing(key(5000, SMALL));
     assert_eq!(store(&target, 2000, SMALL), Ok(()));
     present.push(2000);
-    for path in files(&bench.index_dir().join("keyspaces")) {
+    for path in files(&fixture.index_dir().join("keyspaces")) {
         let length = path.metadata().unwrap().len();
         (0..length).step_by(64).for_each(|at| flip(&path, at));
     }
@@ -92,29 +92,29 @@ fn index_damaged_at_runtime_recovers_automatically() {
     assert_eq!(retry_while_busy(|| store(&target, 2001, SMALL)), Ok(()));
     assert_eq!(retry_while_busy(|| delete(&target, vec![key(2001, SMALL)])), Ok(()));
     drop(target);
-    let target = open(bench.disk.clone(), SETTINGS()).unwrap();
+    let target = open(fixture.disk.clone(), SETTINGS()).unwrap();
     check(&target, &present, &deleted, "and opened again");
 }
 
 #[test]
 fn journal_damage_affecting_only_counts_loses_no_shard() {
-    let (mut bench, requested) = (Fixture::new(), settings(SEGMENT, 8));
-    let target = create(bench.disk.clone(), requested).unwrap();
+    let (mut fixture, config) = (Fixture::new(), settings(SEGMENT, 8));
+    let target = create(fixture.disk.clone(), config).unwrap();
     (0..20).for_each(|number| assert_eq!(store(&target, number, SMALL), Ok(())));
     drop(target);
-    flush(&bench.index_dir(), &["rows", "meta"]).unwrap();
-    let target = open(bench.disk.clone(), requested).unwrap();
+    flush(&fixture.index_dir(), &["rows", "meta"]).unwrap();
+    let target = open(fixture.disk.clone(), config).unwrap();
     (20..60).for_each(|number| assert_eq!(store(&target, number, SMALL), Ok(())));
     drop(target);
     // These rows are in a table, their counts in the journal alone: as when one of the two has grown large.
-    flush(&bench.index_dir(), &["rows"]).unwrap();
-    let index = bench.index_dir();
+    flush(&fixture.index_dir(), &["rows"]).unwrap();
+    let index = fixture.index_dir();
     let journal = files(&index).into_iter().find(|path| path.extension().is_some_and(|end| end == "jnl"));
     let journal = journal.expect("a journal");
     let kept = journal.metadata().unwrap().len();
     (0..kept.min(64)).step_by(16).for_each(|at| flip(&journal, at));
-    bench.cut_power(0, Some(&index));
-    let target = open(bench.disk.clone(), requested).unwrap();
+    fixture.cut_power(0, Some(&index));
+    let target = open(fixture.disk.clone(), config).unwrap();
     assert_eq!(target.status().shards, 60);
     // A segment in which nothing seems to live is used again.
     let more = (100..400).take_while(|number| store_when_space_is_free(&target, *number) == Ok(())).count();

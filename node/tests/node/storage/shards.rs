@@ -55,8 +55,8 @@ fn stored_shards_read_back_whole_and_in_ranges_on_every_kind_of_disk() {
 
 #[test]
 fn a_range_that_cannot_be_verified_is_malformed() {
-    let bench = Fixture::new();
-    let target = create(bench.disk.clone(), settings(SEGMENT, 4)).unwrap();
+    let fixture = Fixture::new();
+    let target = create(fixture.disk.clone(), settings(SEGMENT, 4)).unwrap();
     assert_eq!(store(&target, 1, 40_000 / 64 * 64), Ok(()));
     let bytes = 40_000 / 64 * 64;
     let key = key(1, bytes);
@@ -75,8 +75,8 @@ fn a_range_that_cannot_be_verified_is_malformed() {
 
 #[test]
 fn duplicate_store_writes_no_second_copy() {
-    let bench = Fixture::new();
-    let target = create(bench.disk.clone(), settings(SEGMENT, 4)).unwrap();
+    let fixture = Fixture::new();
+    let target = create(fixture.disk.clone(), settings(SEGMENT, 4)).unwrap();
     assert_eq!(store(&target, 1, SMALL), Ok(()));
     let responses: Vec<_> = (0..10)
         .map(|_| start_store(&target, 1, SMALL))
@@ -89,9 +89,9 @@ fn duplicate_store_writes_no_second_copy() {
 
 #[test]
 fn a_record_for_another_target_is_rejected() {
-    let bench = Fixture::new();
+    let fixture = Fixture::new();
     let target: Target<_> =
-        create(bench.disk.clone(), TargetSettings { target: TargetId(8), ..settings(SEGMENT, 4) }).unwrap();
+        create(fixture.disk.clone(), TargetSettings { target: TargetId(8), ..settings(SEGMENT, 4) }).unwrap();
     assert_eq!(store(&target, 1, SMALL), Err(ShardError::UnknownTarget));
 }
 

@@ -57,8 +57,8 @@ fn wait_for_compaction(target: &TestTarget) -> u64 {
 
 #[test]
 fn full_target_rejects_before_enospc_and_serves_reads() {
-    let bench = Fixture::new();
-    let target = create(bench.disk.clone(), settings(SEGMENT, 3)).unwrap();
+    let fixture = Fixture::new();
+    let target = create(fixture.disk.clone(), settings(SEGMENT, 3)).unwrap();
     let mut stored = 0;
     while store(&target, stored, SMALL) == Ok(()) {
         stored += 1;
@@ -79,8 +79,8 @@ fn full_target_rejects_before_enospc_and_serves_reads() {
 
 #[test]
 fn scattered_deletions_free_a_full_target() {
-    let bench = Fixture::new();
-    let target = create(bench.disk.clone(), settings(SEGMENT, 64)).unwrap();
+    let fixture = Fixture::new();
+    let target = create(fixture.disk.clone(), settings(SEGMENT, 64)).unwrap();
     let stored = fill(&target);
     // Ever so little of each segment.
     let is_deleted = |number: u64| number % 7 == 3;
@@ -95,14 +95,14 @@ fn scattered_deletions_free_a_full_target() {
 #[test]
 fn spare_segments_stay_reserved_after_restart() {
     for segments in [8, 16] {
-        let bench = Fixture::new();
-        let target = create(bench.disk.clone(), settings(SEGMENT, segments)).unwrap();
+        let fixture = Fixture::new();
+        let target = create(fixture.disk.clone(), settings(SEGMENT, segments)).unwrap();
         let stored = fill(&target);
         // More than the last segment has room for beside the shards.
         (0..8).for_each(|number| delete_one(&target, number));
         assert_eq!(store(&target, stored, SMALL), Err(ShardError::TargetFull));
         drop(target);
-        let target = open(bench.disk.clone(), settings(SEGMENT, segments)).unwrap();
+        let target = open(fixture.disk.clone(), settings(SEGMENT, segments)).unwrap();
         assert_eq!(store(&target, stored, SMALL), Err(ShardError::TargetFull), "{segments} segments");
     }
 }
@@ -122,10 +122,10 @@ fn new_target_zeroes_little_ahead() {
 
 #[test]
 fn a_disk_that_runs_out_of_space_is_full_not_broken() {
-    let bench = Fixture::new();
+    let fixture = Fixture::new();
     let space_bytes = Some(u64::from(SEGMENT) * 6 + 10_000);
-    bench.disk.set_faults(Faults { space_bytes, ..Faults::default() });
-    let target = create(bench.disk.clone(), settings(SEGMENT, 100)).unwrap();
+    fixture.disk.set_faults(Faults { space_bytes, ..Faults::default() });
+    let target = create(fixture.disk.clone(), settings(SEGMENT, 100)).unwrap();
     let stored = fill(&target);
     assert!((60..200).contains(&stored), "{stored} stored");
     assert!(target.status().healthy);
@@ -137,9 +137,9 @@ fn a_disk_that_runs_out_of_space_is_full_not_broken() {
 
 #[test]
 fn deleted_shards_stay_deleted_and_segments_are_reused() {
-    let mut bench = Fixture::new();
-    let requested = settings(SEGMENT, 3);
-    let mut target = create(bench.disk.clone(), requested).unwrap();
+    let mut fixture = Fixture::new();
+    let config = settings(SEGMENT, 3);
+    let mut target = create(fixture.disk.clone(), config).unwrap();
     // Ten times what fits: impossible without recycling.
     for round in 0..30_u64 {
         let numbers = round * 50..(round + 1) * 50;
@@ -152,9 +152,9 @@ fn deleted_shards_stay_deleted_and_segments_are_reused() {
         if round % 5 == 4 {
             drop(target);
             // Every other time the index is lost.
-            let index = bench.index_dir();
-            bench.cut_power(round, (round % 2 == 0).then_some(index.as_path()));
-            target = open(bench.disk.clone(), requested).unwrap();
+            let index = fixture.index_dir();
+            fixture.cut_power(round, (round % 2 == 0).then_some(index.as_path()));
+            target = open(fixture.disk.clone(), config).unwrap();
             assert_eq!(target.status().shards, 0);
             assert!(
                 (0..(round + 1) * 50)
@@ -166,19 +166,20 @@ fn deleted_shards_stay_deleted_and_segments_are_reused() {
 
 #[test]
 fn sparse_segments_are_compacted_without_loss() {
-    let mut bench = Fixture::new();
-    let requested = settings(SEGMENT, 16);
-    let target = create(bench.disk.clone(), requested).unwrap();
-    let lives = |number: &u64| number % 4 == 1;
+    let mut fixture = Fixture::new();
+    let config = settings(SEGMENT, 16);
+    let target = create(fixture.disk.clone(), config).unwrap();
+    let is_live = |number: &u64| number % 4 == 1;
     put(&target, 0..800, SMALL);
-    delete_all(&target, (0..800).filter(|number| !lives(number)), SMALL);
+    delete_all(&target, (0..800).filter(|number| !is_live(number)), SMALL);
     // Thirteen of sixteen segments are in use, none of them is dead, and these are ten more.
     for number in 1000..1600 {
         assert_eq!(store_when_space_is_free(&target, number), Ok(()), "{number}");
     }
     let check = |target: &TestTarget| {
         for number in (0..800).chain(1000..1600) {
-            let expected = if number >= 1000 || lives(&number) { Ok(()) } else { Err(ShardError::NotFound) };
+            let expected =
+                if number >= 1000 || is_live(&number) { Ok(()) } else { Err(ShardError::NotFound) };
             assert_eq!(fetch(target, number, SMALL), expected, "{number}");
             assert_eq!(verify(target, number, SMALL), expected, "{number}");
         }
@@ -189,15 +190,15 @@ fn sparse_segments_are_compacted_without_loss() {
     assert!(moved >= 100 * record_bytes(SMALL) as u64, "{moved} bytes moved");
     check(&target);
     drop(target);
-    bench.cut_power(0, None);
-    check(&open(bench.disk.clone(), requested).unwrap());
+    fixture.cut_power(0, None);
+    check(&open(fixture.disk.clone(), config).unwrap());
 }
 
 #[test]
 fn compaction_of_large_records_terminates_and_frees_full_target() {
-    let bench = Fixture::new();
+    let fixture = Fixture::new();
     let (large, small) = (120_000 / 64 * 64, 80_000 / 64 * 64);
-    let target = create(bench.disk.clone(), settings(SEGMENT, 12)).unwrap();
+    let target = create(fixture.disk.clone(), settings(SEGMENT, 12)).unwrap();
     let mut pairs = 0;
     while store(&target, pairs, large) == Ok(()) && store(&target, 1000 + pairs, small) == Ok(()) {
         pairs += 1;
@@ -221,16 +222,16 @@ fn compaction_of_large_records_terminates_and_frees_full_target() {
 #[test]
 fn compaction_survives_power_cut() {
     for seed in 1..=10 {
-        let mut bench = Fixture::new();
-        let requested = settings(SEGMENT, 12);
-        let target = create(bench.disk.clone(), requested).unwrap();
+        let mut fixture = Fixture::new();
+        let config = settings(SEGMENT, 12);
+        let target = create(fixture.disk.clone(), config).unwrap();
         put(&target, 0..500, SMALL);
         drop(target);
-        let old_index = bench.dir.path().join("old-index");
-        copy_dir(&bench.index_dir(), &old_index);
-        let target = open(bench.disk.clone(), requested).unwrap();
+        let old_index = fixture.dir.path().join("old-index");
+        copy_dir(&fixture.index_dir(), &old_index);
+        let target = open(fixture.disk.clone(), config).unwrap();
         delete_all(&target, (0..500).filter(|number| number % 5 != 0), SMALL);
-        bench.disk.set_faults(Faults { flush_delay: Duration::from_micros(500), ..Faults::default() });
+        fixture.disk.set_faults(Faults { flush_delay: Duration::from_micros(500), ..Faults::default() });
         let limit = seed * 8 * record_bytes(SMALL) as u64;
         for _ in 0..1000 {
             if target.moved_bytes() >= limit {
@@ -240,9 +241,9 @@ fn compaction_survives_power_cut() {
         }
         assert!(target.moved_bytes() > 0, "nothing moved");
         // The index is lost, or older than all that.
-        bench.cut_power(seed, (seed % 2 == 0).then_some(old_index.as_path()));
+        fixture.cut_power(seed, (seed % 2 == 0).then_some(old_index.as_path()));
         drop(target);
-        let target = open(bench.disk.clone(), requested).unwrap();
+        let target = open(fixture.disk.clone(), config).unwrap();
         for number in 0..500 {
             let expected = if number % 5 == 0 { Ok(()) } else { Err(ShardError::NotFound) };
             assert_eq!(fetch(&target, number, SMALL), expected, "{number}, seed {seed}");

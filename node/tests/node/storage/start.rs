@@ -30,16 +30,16 @@ const JOURNAL_FILE: &str = "lives";
 const SETTINGS: fn() -> TargetSettings = || settings(SEGMENT, 1000);
 
 /// A new target, opened for the second time: the journal of its index is no longer than what is in it from then on.
-fn create_at(bench: &Fixture, level: Level) -> TestTarget {
-    drop(create(bench.disk.clone(), SETTINGS()).unwrap());
-    open_at(bench, level).0
+fn create_at(fixture: &Fixture, level: Level) -> TestTarget {
+    drop(create(fixture.disk.clone(), SETTINGS()).unwrap());
+    open_at(fixture, level).0
 }
 
 /// Opens the target in a cluster of this level; how many ranges were read for it.
-fn open_at(bench: &Fixture, level: Level) -> (TestTarget, u64) {
-    let before = bench.disk.reads();
-    let target = open(bench.disk.clone(), SETTINGS()).unwrap();
-    let reads = bench.disk.reads() - before;
+fn open_at(fixture: &Fixture, level: Level) -> (TestTarget, u64) {
+    let before = fixture.disk.reads();
+    let target = open(fixture.disk.clone(), SETTINGS()).unwrap();
+    let reads = fixture.disk.reads() - before;
     target.set_level(level);
     (target, reads)
 }
@@ -54,8 +54,8 @@ fn remove(target: &TestTarget, numbers: impl Iterator<Item = u64>) {
 }
 
 /// Damages the header of the first segment, which holds shards 0 and 1: a start that reads it loses them.
-fn damage_first_header(bench: &Fixture) {
-    bench.disk.damage(&file_name(0), |contents| contents[..8192].fill(0xff));
+fn damage_first_header(fixture: &Fixture) {
+    fixture.disk.damage(&file_name(0), |contents| contents[..8192].fill(0xff));
 }
 
 fn has(target: &TestTarget, numbers: impl IntoIterator<Item = u64>) -> bool {
@@ -65,11 +65,11 @@ fn has(target: &TestTarget, numbers: impl IntoIterator<Item = u64>) -> bool {
 #[test]
 fn start_reads_are_independent_of_segment_count_at_newest_level() {
     let reads = |level, shards: u64| {
-        let bench = Fixture::new();
-        let target = create_at(&bench, level);
+        let fixture = Fixture::new();
+        let target = create_at(&fixture, level);
         put(&target, 0..shards);
         drop(target);
-        let (target, reads) = open_at(&bench, level);
+        let (target, reads) = open_at(&fixture, level);
         assert!(has(&target, (0..shards).step_by(7)) && target.status().shards == shards);
         reads
     };
@@ -82,24 +82,24 @@ fn start_reads_are_independent_of_segment_count_at_newest_level() {
 #[test]
 fn no_segment_generation_is_missed_at_any_crash_point() {
     for writes in 0..32 {
-        let bench = Fixture::new();
-        let target = create_at(&bench, Level::NEWEST);
+        let fixture = Fixture::new();
+        let target = create_at(&fixture, Level::NEWEST);
         put(&target, 0..22);
         remove(&target, 2..22);
         drop(target);
-        let checkpoint = bench.dir.path().join("checkpoint");
-        copy_dir(&bench.index_dir(), &checkpoint);
-        damage_first_header(&bench);
-        let (target, _) = open_at(&bench, Level::NEWEST);
-        bench.wait_until_idle();
-        bench.disk.set_faults(Faults { fail_writes_after: Some(writes), ..Faults::default() });
+        let checkpoint = fixture.dir.path().join("checkpoint");
+        copy_dir(&fixture.index_dir(), &checkpoint);
+        damage_first_header(&fixture);
+        let (target, _) = open_at(&fixture, Level::NEWEST);
+        fixture.wait_until_idle();
+        fixture.disk.set_faults(Faults { fail_writes_after: Some(writes), ..Faults::default() });
         // Into segments that were used before.
         let stored = (100..140).take_while(|number| store(&target, *number, BYTES) == Ok(())).count() as u64;
         drop(target);
         assert!(stored < 40);
         for seed in [0, 5] {
             let what = format!("{writes} writes, {stored} shards, seed {seed}");
-            let mut again = Fixture { disk: bench.disk.clone(), ..Fixture::new() };
+            let mut again = Fixture { disk: fixture.disk.clone(), ..Fixture::new() };
             again.cut_power(seed, Some(&checkpoint));
             let (target, _) = open_at(&again, Level::NEWEST);
             assert!(has(&target, (0..2).chain(100..100 + stored)), "{what}");
@@ -123,23 +123,23 @@ fn journal(index: &Path) -> File {
 
 #[test]
 fn partial_checkpoint_is_ignored() {
-    let bench = Fixture::new();
-    let target = create_at(&bench, Level::NEWEST);
+    let fixture = Fixture::new();
+    let target = create_at(&fixture, Level::NEWEST);
     put(&target, 0..40);
     remove(&target, 10..20);
     drop(target);
-    let index = bench.index_dir();
+    let index = fixture.index_dir();
     let before = journal(&index).metadata().unwrap().len();
-    let (target, _) = open_at(&bench, Level::NEWEST);
+    let (target, _) = open_at(&fixture, Level::NEWEST);
     put(&target, 40..60);
     remove(&target, 20..30);
     drop(target);
     let after = journal(&index).metadata().unwrap().len();
     assert!(after > before + 1000, "{before} to {after}");
-    damage_first_header(&bench);
+    damage_first_header(&fixture);
     for part in 0..=12 {
         let length = before + (after - before) * part / 12;
-        let mut again = Fixture { disk: bench.disk.clone(), ..Fixture::new() };
+        let mut again = Fixture { disk: fixture.disk.clone(), ..Fixture::new() };
         again.cut_power(0, Some(&index));
         journal(&again.index_dir()).set_len(length).unwrap();
         let (target, _) = open_at(&again, Level::NEWEST);
@@ -160,62 +160,62 @@ fn read_checkpoint(index: &Path, segments: u32) -> (Vec<u8>, Vec<Option<Vec<u8>>
 
 #[test]
 fn index_stays_compatible_with_release_until_level_is_raised() {
-    let bench = Fixture::new();
-    let target = create_at(&bench, RELEASED);
+    let fixture = Fixture::new();
+    let target = create_at(&fixture, RELEASED);
     put(&target, 0..60);
     drop(target);
-    let (target, _) = open_at(&bench, RELEASED);
+    let (target, _) = open_at(&fixture, RELEASED);
     remove(&target, 20..30);
     put(&target, 60..64);
     // A segment that is made ready is noted by the next checkpoint.
-    bench.wait_until_idle();
+    fixture.wait_until_idle();
     drop(target);
     // The release wants a note of each segment, of version 1, with the order of its life.
-    let (checkpoint, summaries) = read_checkpoint(&bench.index_dir(), 30);
+    let (checkpoint, summaries) = read_checkpoint(&fixture.index_dir(), 30);
     assert_eq!(checkpoint[0], 1);
     for (number, summary) in (0..).zip(summaries) {
         let (summary, mut order) = (summary.unwrap_or_else(|| panic!("no note of {number}")), 0);
-        bench.disk.damage(&file_name(number), |contents| {
+        fixture.disk.damage(&file_name(number), |contents| {
             order = SegmentHeader::from_bytes(contents).unwrap().order;
         });
         assert_eq!((summary[0], &summary[1..9]), (1, &order.to_le_bytes()[..]), "{number}");
     }
-    assert!(!bench.disk.names().iter().any(|name| name == JOURNAL_FILE));
+    assert!(!fixture.disk.names().iter().any(|name| name == JOURNAL_FILE));
     // It leaves its own checkpoint behind, which stands in one keyspace and ends sooner.
     {
-        let database = Database::builder(bench.index_dir()).open().unwrap();
+        let database = Database::builder(fixture.index_dir()).open().unwrap();
         let keyspace = |name| database.keyspace(name, KeyspaceCreateOptions::default).unwrap();
         keyspace("rows").remove("checkpoint").unwrap();
         keyspace("meta").insert("checkpoint", &checkpoint[..29]).unwrap();
         database.persist(PersistMode::SyncAll).unwrap();
     }
     let present = || (0..20).chain(30..64);
-    let (target, reads) = open_at(&bench, Level::NEWEST);
+    let (target, reads) = open_at(&fixture, Level::NEWEST);
     assert!(reads > 60 && has(&target, present()), "{reads} reads");
-    bench.wait_until_idle();
+    fixture.wait_until_idle();
     drop(target);
-    assert_eq!(read_checkpoint(&bench.index_dir(), 0).0[0], 2, "the release rebuilds this index");
-    let (target, reads) = open_at(&bench, Level::NEWEST);
+    assert_eq!(read_checkpoint(&fixture.index_dir(), 0).0[0], 2, "the release rebuilds this index");
+    let (target, reads) = open_at(&fixture, Level::NEWEST);
     assert!(reads < 30 && has(&target, present()) && target.status().shards == 54, "{reads} reads");
 }
 
 #[test]
 fn all_headers_are_read_without_intact_generation_journal() {
     for case in ["missing", "damaged", "older than the checkpoint", "overtaken"] {
-        let bench = Fixture::new();
-        let target = create_at(&bench, Level::NEWEST);
+        let fixture = Fixture::new();
+        let target = create_at(&fixture, Level::NEWEST);
         put(&target, 0..40);
         drop(target);
         let mut old = Vec::new();
-        bench.disk.damage(JOURNAL_FILE, |contents| old.clone_from(contents));
-        let checkpoint = bench.dir.path().join("checkpoint");
-        copy_dir(&bench.index_dir(), &checkpoint);
-        let (target, reads) = open_at(&bench, Level::NEWEST);
+        fixture.disk.damage(JOURNAL_FILE, |contents| old.clone_from(contents));
+        let checkpoint = fixture.dir.path().join("checkpoint");
+        copy_dir(&fixture.index_dir(), &checkpoint);
+        let (target, reads) = open_at(&fixture, Level::NEWEST);
         assert!(reads < 30, "{reads} reads");
         put(&target, 40..80);
         drop(target);
-        let mut again = Fixture { disk: bench.disk.clone(), ..Fixture::new() };
-        let index = if case == "overtaken" { checkpoint } else { bench.index_dir() };
+        let mut again = Fixture { disk: fixture.disk.clone(), ..Fixture::new() };
+        let index = if case == "overtaken" { checkpoint } else { fixture.index_dir() };
         again.cut_power(0, Some(&index));
         again.disk.damage(JOURNAL_FILE, |contents| match case {
             "missing" => contents.clear(),
@@ -234,55 +234,55 @@ fn all_headers_are_read_without_intact_generation_journal() {
 
 #[test]
 fn damaged_checkpointed_header_is_rewritten() {
-    let mut bench = Fixture::new();
-    let target = create_at(&bench, Level::NEWEST);
+    let mut fixture = Fixture::new();
+    let target = create_at(&fixture, Level::NEWEST);
     put(&target, 0..4);
-    damage_first_header(&bench);
-    let is_whole = || {
+    damage_first_header(&fixture);
+    let is_header_valid = || {
         let mut header = None;
-        bench.disk.damage(&file_name(0), |contents| header = SegmentHeader::from_bytes(contents));
+        fixture.disk.damage(&file_name(0), |contents| header = SegmentHeader::from_bytes(contents));
         header.is_some()
     };
     for _ in 0..600 {
-        if is_whole() {
+        if is_header_valid() {
             break;
         }
         std::thread::sleep(Duration::from_millis(100));
     }
     drop(target);
-    bench.cut_power(0, None);
+    fixture.cut_power(0, None);
     assert!(
-        has(&open_at(&bench, Level::NEWEST).0, 0..4),
+        has(&open_at(&fixture, Level::NEWEST).0, 0..4),
         "without an index the headers are all that there is"
     );
 }
 
 #[test]
 fn full_disk_is_served_without_generation_journal() {
-    let bench = Fixture::new();
-    let target = create_at(&bench, RELEASED);
+    let fixture = Fixture::new();
+    let target = create_at(&fixture, RELEASED);
     put(&target, 0..20);
-    bench.wait_until_idle();
+    fixture.wait_until_idle();
     // Enough for checkpoints.
     let used: u64 = {
         let mut used = 0;
-        for name in bench.disk.names() {
-            bench.disk.damage(&name, |contents| used += contents.len() as u64);
+        for name in fixture.disk.names() {
+            fixture.disk.damage(&name, |contents| used += contents.len() as u64);
         }
         used
     };
     let space_bytes = Some(used + u64::from(SEGMENT));
-    bench.disk.set_faults(Faults { space_bytes, ..Faults::default() });
+    fixture.disk.set_faults(Faults { space_bytes, ..Faults::default() });
     target.set_level(Level::NEWEST);
     remove(&target, 0..10);
     drop(target);
-    assert!(!bench.disk.names().iter().any(|name| name == JOURNAL_FILE));
-    let (target, _) = open_at(&bench, Level::NEWEST);
+    assert!(!fixture.disk.names().iter().any(|name| name == JOURNAL_FILE));
+    let (target, _) = open_at(&fixture, Level::NEWEST);
     assert!(has(&target, 10..20) && !target.is_poisoned());
-    bench.disk.set_faults(Faults::default());
+    fixture.disk.set_faults(Faults::default());
     assert_eq!(store(&target, 100, SMALL), Ok(()));
     drop(target);
-    assert!(bench.disk.names().iter().any(|name| name == JOURNAL_FILE));
+    assert!(fixture.disk.names().iter().any(|name| name == JOURNAL_FILE));
 }
 
 /// Segments that hold a shard each, all but empty, as if they had been written in this order.
@@ -314,8 +314,8 @@ fn make_segments(dir: &Path, count: u32) {
 fn measure_start_time() {
     let dir = tempfile::tempdir().unwrap();
     let (disk, count) = (|| RealDisk::open(dir.path()).unwrap(), 20_000);
-    let requested = settings(64 << 20, 2 * u64::from(count));
-    drop(create(disk(), requested).unwrap());
+    let config = settings(64 << 20, 2 * u64::from(count));
+    drop(create(disk(), config).unwrap());
     let lose_index = || std::fs::remove_dir_all(disk().index_dir()).unwrap();
     lose_index();
     make_segments(dir.path(), count);
@@ -324,7 +324,7 @@ fn measure_start_time() {
     );
     let start = |what: &str, level: Level, read_first: usize| {
         let started = Instant::now();
-        let target = open_early(disk(), requested, read_first).unwrap();
+        let target = open_early(disk(), config, read_first).unwrap();
         let time_to_serve = started.elapsed();
         while target.rebuild_progress().is_some() {
             std::thread::sleep(Duration::from_millis(1));

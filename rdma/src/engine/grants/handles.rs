@@ -38,7 +38,7 @@ impl Grant<Open> {
         let mut buffer = match handle.revoke(true) {
             Ok(Some(Memory::Writable(buffer))) => Some(buffer),
             // The engine returns the buffer whatever happens to it: `IncomingWrite` does so in its `drop`.
-            Err(promise) => promise.await.ok(),
+            Err(receiver) => receiver.await.ok(),
             Ok(_) => None,
         };
         if let Some(written) = buffer.as_mut().and_then(|buffer| buffer.get_mut(range.clone())) {
@@ -137,9 +137,9 @@ impl DeviceGrant {
 
     /// Ends it, and waits until the peer can touch the memory no more.
     pub async fn end(mut self) {
-        if let Err(promise) = self.handle.revoke(true) {
+        if let Err(receiver) = self.handle.revoke(true) {
             // There is no buffer to come back: the end of the promise is all that is told.
-            let _ = promise.await;
+            let _ = receiver.await;
         }
     }
 }

@@ -95,34 +95,34 @@ impl InitiatorQueuePair {
     }
 
     fn transition_to_rts(&self, handle: &Handle, port: &Port) -> io::Result<()> {
-        let modify = |requested: &mut ibv_qp_attr, fields: mask| {
+        let modify = |attributes: &mut ibv_qp_attr, fields: mask| {
             // SAFETY: a live queue pair and a structure of the right type.
-            check(unsafe { ibv_modify_qp(handle.raw.pair.as_ptr(), requested, fields.0 as i32) })
+            check(unsafe { ibv_modify_qp(handle.raw.pair.as_ptr(), attributes, fields.0 as i32) })
         };
         // SAFETY: a plain structure of numbers; zero is a valid value of each.
-        let mut requested = unsafe { zeroed::<ibv_qp_attr>() };
-        requested.qp_state = state::IBV_QPS_INIT;
-        requested.port_num = port.number;
-        modify(&mut requested, mask::IBV_QP_STATE | mask::IBV_QP_PKEY_INDEX | mask::IBV_QP_PORT)?;
-        requested.qp_state = state::IBV_QPS_RTR;
-        requested.path_mtu = port.mtu;
-        requested.ah_attr.port_num = port.number;
-        requested.ah_attr.sl = port.class.1;
+        let mut attributes = unsafe { zeroed::<ibv_qp_attr>() };
+        attributes.qp_state = state::IBV_QPS_INIT;
+        attributes.port_num = port.number;
+        modify(&mut attributes, mask::IBV_QP_STATE | mask::IBV_QP_PKEY_INDEX | mask::IBV_QP_PORT)?;
+        attributes.qp_state = state::IBV_QPS_RTR;
+        attributes.path_mtu = port.mtu;
+        attributes.ah_attr.port_num = port.number;
+        attributes.ah_attr.sl = port.class.1;
         let fields = mask::IBV_QP_STATE | mask::IBV_QP_PATH_MTU;
         // Older kernels take no service level here, and have that of each request's address.
-        modify(&mut requested, fields | mask::IBV_QP_AV).or_else(|_| modify(&mut requested, fields))?;
-        requested.qp_state = state::IBV_QPS_RTS;
-        requested.timeout = ack_timeout();
-        requested.retry_cnt = RETRIES;
-        requested.rnr_retry = RNR_RETRIES;
-        requested.max_rd_atomic = self.reads;
+        modify(&mut attributes, fields | mask::IBV_QP_AV).or_else(|_| modify(&mut attributes, fields))?;
+        attributes.qp_state = state::IBV_QPS_RTS;
+        attributes.timeout = ack_timeout();
+        attributes.retry_cnt = RETRIES;
+        attributes.rnr_retry = RNR_RETRIES;
+        attributes.max_rd_atomic = self.reads;
         let fields = mask::IBV_QP_STATE
             | mask::IBV_QP_SQ_PSN
             | mask::IBV_QP_TIMEOUT
             | mask::IBV_QP_RETRY_CNT
             | mask::IBV_QP_RNR_RETRY
             | mask::IBV_QP_MAX_QP_RD_ATOMIC;
-        modify(&mut requested, fields)
+        modify(&mut attributes, fields)
     }
 
     /// Posts one READ or WRITE. What it names stays the pending operation's until its completion.
@@ -177,11 +177,11 @@ impl InitiatorQueuePair {
             return true;
         }
         // SAFETY: a plain structure of numbers; zero is a valid value of each.
-        let mut requested = unsafe { zeroed::<ibv_qp_attr>() };
-        requested.qp_state = state::IBV_QPS_RESET;
+        let mut attributes = unsafe { zeroed::<ibv_qp_attr>() };
+        attributes.qp_state = state::IBV_QPS_RESET;
         let fields = mask::IBV_QP_STATE.0 as i32;
         // SAFETY: a live queue pair and a structure of the right type.
-        let reset = check(unsafe { ibv_modify_qp(handle.raw.pair.as_ptr(), &raw mut requested, fields) });
+        let reset = check(unsafe { ibv_modify_qp(handle.raw.pair.as_ptr(), &raw mut attributes, fields) });
         if reset.is_ok() {
             handle.phase = Phase::Reset;
             return true;

@@ -72,8 +72,8 @@ impl InitiatorPool {
 impl Initiator {
     fn activate(&self, port: &Port) -> io::Result<()> {
         // SAFETY: plain structures of numbers, for the library to fill in.
-        let mut left: [ibv_wc; BATCH] = unsafe { zeroed() };
-        while self.queue.poll(&mut left) > 0 {}
+        let mut stale: [ibv_wc; BATCH] = unsafe { zeroed() };
+        while self.queue.poll(&mut stale) > 0 {}
         // After what the last transfer has left: that would ring before anybody listens, and the queue rings once.
         self.queue.arm()?;
         self.queue_pair.activate(port)

@@ -136,15 +136,15 @@ impl Mlx5 {
         requests: u32,
     ) -> io::Result<RawQueuePair> {
         // SAFETY: a plain structure of numbers and pointers; zero is a valid value of each.
-        let mut requested = unsafe { zeroed::<ibv_qp_init_attr_ex>() };
-        requested.send_cq = queue.as_ptr();
-        requested.recv_cq = queue.as_ptr();
-        requested.cap.max_send_wr = requests;
-        requested.cap.max_send_sge = 1;
-        requested.qp_type = ibv_qp_type::IBV_QPT_DRIVER;
-        requested.comp_mask = (mask::IBV_QP_INIT_ATTR_PD | mask::IBV_QP_INIT_ATTR_SEND_OPS_FLAGS).0;
-        requested.pd = domain.as_ptr();
-        requested.send_ops_flags =
+        let mut attributes = unsafe { zeroed::<ibv_qp_init_attr_ex>() };
+        attributes.send_cq = queue.as_ptr();
+        attributes.recv_cq = queue.as_ptr();
+        attributes.cap.max_send_wr = requests;
+        attributes.cap.max_send_sge = 1;
+        attributes.qp_type = ibv_qp_type::IBV_QPT_DRIVER;
+        attributes.comp_mask = (mask::IBV_QP_INIT_ATTR_PD | mask::IBV_QP_INIT_ATTR_SEND_OPS_FLAGS).0;
+        attributes.pd = domain.as_ptr();
+        attributes.send_ops_flags =
             u64::from((operations::IBV_QP_EX_WITH_RDMA_WRITE | operations::IBV_QP_EX_WITH_RDMA_READ).0);
         let mut dynamic = Attributes {
             comp_mask: HAS_FLAGS | HAS_DC,
@@ -153,7 +153,7 @@ impl Mlx5 {
             send_ops_flags: 0,
         };
         // SAFETY: an open context of a device of this library; the domain and the queue are the device's, and alive.
-        let pair = unsafe { (self.create_pair)(context.0.as_ptr(), &raw mut requested, &raw mut dynamic) };
+        let pair = unsafe { (self.create_pair)(context.0.as_ptr(), &raw mut attributes, &raw mut dynamic) };
         let pair = NonNull::new(pair).ok_or_else(io::Error::last_os_error)?;
         // SAFETY: made above; nobody else has it.
         unsafe {

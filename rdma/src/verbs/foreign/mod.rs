@@ -124,7 +124,7 @@ impl ForeignDomain {
         let shared = &self.0;
         shared.ensure_task().map_err(ForeignError::Device)?;
         let number = shared.next.fetch_add(1, Ordering::Relaxed);
-        let made = || {
+        let create = || {
             let gid = shared.port.gid_for(peer).ok_or(io::ErrorKind::AddrNotAvailable)?;
             let domain = match access {
                 Admits::WriteOnly => Arc::new(ProtectionDomain::allocate(&shared.context)?),
@@ -141,7 +141,7 @@ impl ForeignDomain {
             let pair = ManualQueuePair::create(&domain, &queue, &shared.port, access)?;
             io::Result::Ok(shared.add_link(number, Transport::Rc(pair, queue), domain, gid))
         };
-        made().map_err(ForeignError::Device)
+        create().map_err(ForeignError::Device)
     }
 
     /// A queue pair that reaches this target, for one transfer: it is connected, admits nothing, and carries no immediate data. Waits for a place as
@@ -435,8 +435,8 @@ impl<T> ForeignCompletion<T> {
             return Err(OperationError::Flushed);
         }
         let link = self.pair.link();
-        let within = link.operation_timeout();
-        match timeout(within, &mut self.outcome).await {
+        let operation_timeout = link.operation_timeout();
+        match timeout(operation_timeout, &mut self.outcome).await {
             Ok(outcome) => outcome.unwrap_or(Err(OperationError::Flushed)),
             Err(_) => {
                 link.fail(None, OperationError::RetryExceeded);

@@ -159,8 +159,8 @@ impl ManualQueuePair {
             unsafe { enter_error(handle.0) };
         }
         // Held until it is done: who comes second must not return before.
-        let mut place = self.handle.write();
-        let Some(handle) = place.take() else { return true };
+        let mut guard = self.handle.write();
+        let Some(handle) = guard.take() else { return true };
         // SAFETY: a live queue pair, destroyed only here.
         let destroyed = check(unsafe { ibv_destroy_qp(handle.0.as_ptr()) });
         destroyed.inspect_err(|error| tracing::error!(%error, "failed to destroy a queue pair")).is_ok()

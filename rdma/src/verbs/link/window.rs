@@ -115,10 +115,10 @@ impl VerbsLink {
                 return Ok(GrantKey::Device(key, Box::new(window)));
             }
         }
-        let opened = self.take_free_window()?;
-        let shared = window.host_registration.as_ref().map_or(&device.region, |beneath| beneath.region());
-        let beneath = window.region.as_ref().unwrap_or(shared);
-        let binding = WindowBinding::new(opened, beneath, (address, bytes), right);
+        let free_window = self.take_free_window()?;
+        let shared = window.host_registration.as_ref().map_or(&device.region, |backing| backing.region());
+        let backing = window.region.as_ref().unwrap_or(shared);
+        let binding = WindowBinding::new(free_window, backing, (address, bytes), right);
         let key = u64::from(binding.key);
         window.binding = Some(binding.clone());
         self.post_binding(binding.clone());

@@ -75,15 +75,15 @@ mod tests {
     #[test]
     fn keys_and_records_match_documented_vectors() {
         let shared = documented("X25519");
-        let agreed = Agreed(Salt::new(HKDF_SHA256, &documented("session")).extract(&shared));
-        let mut sealer = records(&agreed, true).unwrap().0;
+        let secret = Agreed(Salt::new(HKDF_SHA256, &documented("session")).extract(&shared));
+        let mut sealer = records(&secret, true).unwrap().0;
         let (mut first, mut second) = (Vec::new(), Vec::new());
         sealer.seal([&b"10-4"[..]], usize::MAX, &mut first);
         sealer.seal([&b"over"[..], b" and out"], usize::MAX, &mut second);
         assert_documented(&[
-            ("initiator to acceptor", &agreed.bytes("initiator to acceptor").unwrap()),
-            ("acceptor to initiator", &agreed.bytes("acceptor to initiator").unwrap()),
-            ("binding", &agreed.bytes("binding").unwrap()),
+            ("initiator to acceptor", &secret.bytes("initiator to acceptor").unwrap()),
+            ("acceptor to initiator", &secret.bytes("acceptor to initiator").unwrap()),
+            ("binding", &secret.bytes("binding").unwrap()),
             ("record 0", &first),
             ("record 1", &second),
         ]);

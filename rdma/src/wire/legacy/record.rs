@@ -71,8 +71,8 @@ impl Sealer {
     #[allow(clippy::expect_used)] // AES-GCM refuses only what is far longer than a record.
     fn close(&mut self, out: &mut Vec<u8>, begin: usize, bytes: usize) {
         let (header, (key, nonce)) = ((bytes as u32).to_le_bytes(), self.0.next());
-        let (place, plain) = out[begin..].split_at_mut(HEADER_BYTES);
-        place.copy_from_slice(&header);
+        let (header_slot, plain) = out[begin..].split_at_mut(HEADER_BYTES);
+        header_slot.copy_from_slice(&header);
         let tag = key
             .seal_in_place_separate_tag(nonce, Aad::from(header), plain)
             .expect("a record is within AES-GCM's length limit");

@@ -85,8 +85,8 @@ impl SignInAttempt {
 
     /// The one with this secret.
     pub fn from_secret(secret: &str) -> Option<Self> {
-        let is_one = secret.len() == 64 && secret.bytes().all(|next| next.is_ascii_hexdigit());
-        is_one.then(|| Self(secret.to_owned()))
+        let is_valid = secret.len() == 64 && secret.bytes().all(|next| next.is_ascii_hexdigit());
+        is_valid.then(|| Self(secret.to_owned()))
     }
 
     /// By which it is known again.
@@ -141,8 +141,8 @@ impl Client {
         struct TokenResponse {
             id_token: String,
         }
-        let found = discovery(issuer).await?;
-        let endpoint = found
+        let document = discovery(issuer).await?;
+        let endpoint = document
             .token_endpoint
             .ok_or_else(|| SignInError::rejected("its discovery document has no token endpoint"))?;
         let verifier = attempt.derive("verifier");
@@ -153,7 +153,7 @@ impl Client {
             ("code_verifier", verifier.as_str()),
         ];
         let supports =
-            |method: &str| found.token_endpoint_auth_methods_supported.iter().any(|known| known == method);
+            |method: &str| document.token_endpoint_auth_methods_supported.iter().any(|known| known == method);
         let mut authorization = None;
         if let Some(Token(secret)) = &self.secret {
             if supports("client_secret_post") && !supports("client_secret_basic") {

@@ -96,12 +96,13 @@ async fn fetch(
             resolved.filter(|resolved| resolved.iter().any(|address| is_local(address.ip())))
         } else {
             let resolved = resolved.await.map_err(|error| failed(&error))?;
-            let is_good = |address: &SocketAddr| !is_guarded || !is_local(address.ip());
-            let good: Vec<_> = resolved.iter().copied().filter(is_good).take(ADDRESSES_MAX).collect();
-            if let (None, Some(address)) = (good.first(), resolved.first()) {
+            let is_permitted = |address: &SocketAddr| !is_guarded || !is_local(address.ip());
+            let permitted: Vec<_> =
+                resolved.iter().copied().filter(is_permitted).take(ADDRESSES_MAX).collect();
+            if let (None, Some(address)) = (permitted.first(), resolved.first()) {
                 return Err(FetchError::Local(url.to_owned(), address.ip()));
             }
-            Some(good)
+            Some(permitted)
         };
         let client =
             issuer.client(&uri, addresses, CONNECT_TIMEOUT.scaled()).await.map_err(|error| failed(&error))?;
@@ -262,7 +263,7 @@ mod tests {
     async fn fetches_documents_without_following_redirects() {
         let server = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let at = server.local_addr().unwrap();
-        let answering = async {
+        let server_task = async {
             for response in [
                 "200 OK\r\ncontent-length: 2\r\n\r\n{}",
                 "302 Found\r\nlocation: /b\r\ncontent-length: 0\r\n\r\n",
@@ -280,12 +281,12 @@ mod tests {
             }
         };
         let url = format!("http://{at}/a?b");
-        let asking = async {
+        let client_task = async {
             let provider = format!("http://{at}");
             let read = || request(&url, issuer(&provider, false), Resource::Discovery);
             (read().await, read().await)
         };
-        let ((), (read, moved)) = tokio::join!(answering, asking);
+        let ((), (read, moved)) = tokio::join!(server_task, client_task);
         assert_eq!(read.unwrap(), "{}");
         assert_eq!(moved, Err(FetchError::Failed(url.clone(), "302 Found".to_owned())));
     }

@@ -65,10 +65,10 @@ impl<'a> UnverifiedToken<'a> {
         };
         let name = self.header.alg.as_str();
         let algorithm = if name == "Ed25519" { Algorithm::EdDSA } else { name.parse().ok()? };
-        let mut fitting =
+        let mut candidates =
             keys.iter().filter(matches_key_id).filter(|key| key.supports(name, algorithm)).peekable();
-        fitting.peek()?;
-        let is_signed = fitting.any(|key| {
+        candidates.peek()?;
+        let is_signed = candidates.any(|key| {
             jsonwebtoken::crypto::verify(self.signature, self.signed.as_bytes(), &key.material, algorithm)
                 .unwrap_or(false)
         });

@@ -95,10 +95,10 @@ pub async fn claims(
     if token.issuer() != Some(provider.url.as_str()) {
         return Err(invalid("The token was issued by a different identity provider"));
     }
-    let (known, issuer) = (KeyCache::for_provider(&provider.url), issuers.get(&provider.url));
-    let mut keys = known.keys(false, issuer).await?;
+    let (cache, issuer) = (KeyCache::for_provider(&provider.url), issuers.get(&provider.url));
+    let mut keys = cache.keys(false, issuer).await?;
     if token.verified_by(&keys).is_none() {
-        keys = known.keys(true, issuer).await?;
+        keys = cache.keys(true, issuer).await?;
     }
     let no_key = || invalid("Couldn't retrieve verification key from your identity provider");
     let verified = token.verified_by(&keys).ok_or_else(no_key)?;
@@ -176,16 +176,16 @@ impl KeyCache {
     fn for_provider(url: &str) -> Arc<Self> {
         static ALL: LazyLock<Lock<HashMap<String, Arc<KeyCache>>>> = LazyLock::new(Lock::default);
         let mut all = ALL.lock();
-        if let Some(known) = all.get(url) {
-            return known.clone();
+        if let Some(cache) = all.get(url) {
+            return cache.clone();
         }
         if all.len() >= PROVIDERS_MAX {
             // Some were of providers that were removed since. The others' are read again.
             all.clear();
         }
-        let known = Arc::new(Self { url: url.to_owned(), state: Mutex::default() });
-        all.insert(url.to_owned(), known.clone());
-        known
+        let cache = Arc::new(Self { url: url.to_owned(), state: Mutex::default() });
+        all.insert(url.to_owned(), cache.clone());
+        cache
     }
 
     /// The keys; newer ones than are known, if that may be. Whoever waits for an answer has that one.

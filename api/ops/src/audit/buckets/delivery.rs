@@ -48,25 +48,25 @@ pub async fn deliver(
 impl BucketLogs {
     /// Stores all that was gathered. What cannot be stored now is kept for the next time, if that can help.
     pub async fn flush(&self, backend: &dyn Backend, region: &str) {
-        let PendingLines { series, dropped, .. } = std::mem::take(&mut *self.0.pending.lock());
+        let PendingLines { streams, dropped, .. } = std::mem::take(&mut *self.0.pending.lock());
         if dropped > 0 {
             tracing::warn!(lines = dropped, "dropped bucket access log lines: the buffer was full");
         }
-        for (series, text) in series {
-            let Some(key) = series.key(region, now_ms()) else {
+        for (streams, text) in streams {
+            let Some(key) = streams.key(region, now_ms()) else {
                 self.drop_lines(&text);
                 continue;
             };
-            match series.store(backend, key, &text).await {
+            match streams.store(backend, key, &text).await {
                 Ok(()) => {}
                 Err(WriteError::Access(error)) => {
                     self.drop_lines(&text);
-                    let (source, target) = (&series.source, &series.target.bucket);
+                    let (source, target) = (&streams.source, &streams.target.bucket);
                     tracing::warn!(%source, target, %error, "dropped a bucket access log: it cannot be written to the configured target bucket");
                 }
                 Err(error) => {
-                    tracing::info!(source = %series.source, %error, "failed to deliver a bucket access log; will retry");
-                    self.append(series, &text);
+                    tracing::info!(source = %streams.source, %error, "failed to deliver a bucket access log; will retry");
+                    self.append(streams, &text);
                 }
             }
         }
@@ -103,7 +103,7 @@ impl LogStream {
                 error => WriteError::Metadata(error.to_string()),
             })?;
         encrypting.add_to_headers(&mut headers);
-        let authorizer = LogDeliveryAuthorizer { series: self, target, key: key.clone() };
+        let authorizer = LogDeliveryAuthorizer { stream: self, target, key: key.clone() };
         let to = Destination::Object { key, headers, precondition: Precondition::None };
         let mut text = TextSource { rest: text.as_bytes(), size: text.len() as u64 };
         encrypting.store(backend, &authorizer, to, &mut text).await.map(drop)
@@ -112,7 +112,7 @@ impl LogStream {
 
 /// May store logs where the owner of the bucket that they are of has a bucket, unless its policy denies that.
 struct LogDeliveryAuthorizer<'a> {
-    series: &'a LogStream,
+    stream: &'a LogStream,
     target: BucketName,
     key: ObjectKey,
 }
@@ -122,8 +122,8 @@ impl Authorise for LogDeliveryAuthorizer<'_> {
         let target = config.buckets.get(&self.target);
         let target = target.ok_or(AccessError::NoSuchBucket)?;
         let is_denied =
-            LogDelivery::evaluate(config, &self.series.source, target, &self.key) == LogDelivery::Denied;
-        if target.owner == self.series.owner && !is_denied {
+            LogDelivery::evaluate(config, &self.stream.source, target, &self.key) == LogDelivery::Denied;
+        if target.owner == self.stream.owner && !is_denied {
             Ok(target.clone())
         } else {
             Err(AccessError::Denied)

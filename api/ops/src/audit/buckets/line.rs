@@ -150,13 +150,13 @@ fn quoted(text: Option<&str>) -> Cow<'_, str> {
 /// Nobody can end a field or a line by what he sends.
 fn escaped(text: Option<&str>, is_delimiter: impl Fn(char) -> bool) -> Cow<'_, str> {
     let text = text.filter(|text| !text.is_empty()).unwrap_or("-");
-    let is_odd = |next: char| next.is_control() || is_delimiter(next);
-    if !text.contains(is_odd) {
+    let needs_escape = |next: char| next.is_control() || is_delimiter(next);
+    if !text.contains(needs_escape) {
         return Cow::Borrowed(text);
     }
     let mut out = String::with_capacity(text.len() + 8);
     for next in text.chars() {
-        if is_odd(next) {
+        if needs_escape(next) {
             for byte in next.encode_utf8(&mut [0; 4]).bytes() {
                 let _ = write!(out, "%{byte:02X}");
             }
@@ -210,7 +210,7 @@ mod tests {
 
     #[test]
     fn client_input_cannot_break_line_format() {
-        let seen = AccessLogEntry {
+        let entry = AccessLogEntry {
             time_ms: 784_111_777_000,
             source: Some("10.0.0.9".parse().unwrap()),
             request_id: "00AB",
@@ -225,7 +225,7 @@ mod tests {
             ..AccessLogEntry::default()
         };
         assert_eq!(
-            seen.line("alice smith", "photos"),
+            entry.line("alice smith", "photos"),
             "alice%20smith photos [06/Nov/1994:08:49:37 +0000] 10.0.0.9 - 00AB REST.GET.OBJECT a%20b \"GET /photos/a%20b HTTP/1.1\" 200 - 5 5 7 - \
              \"-\" \"one%22 200 %0A[é\" - - - - - - - - -\n"
         );

@@ -24,7 +24,7 @@ pub const DOCUMENT: &str = "logging";
 /// Most that is gathered, bytes.
 const BYTES_MAX: usize = 16 << 20;
 /// Most of it that one bucket's log has, so that there is room for those of others.
-const SERIES_BYTES_MAX: usize = BYTES_MAX / 4;
+const STREAM_BYTES_MAX: usize = BYTES_MAX / 4;
 /// An object has not much more than this.
 const OBJECT_BYTES: usize = 1 << 20;
 
@@ -87,7 +87,7 @@ struct Shared {
 
 #[derive(Default)]
 struct PendingLines {
-    series: BTreeMap<LogStream, String>,
+    streams: BTreeMap<LogStream, String>,
     bytes: usize,
     /// Lines for which there was no room since the last time.
     dropped: u64,
@@ -109,14 +109,14 @@ impl BucketLogs {
 
     /// That of a bucket, if its owner wants one.
     pub fn for_bucket(&self, bucket: &BucketName, config: &Config) -> Option<BucketLog> {
-        let known = config.buckets.get(bucket)?;
-        let target = (*LogTarget::from_settings(config.settings.get(&known.id)?)?).clone()?;
-        Some(BucketLog { logs: self.clone(), source: bucket.clone(), owner: known.owner.clone(), target })
+        let entry = config.buckets.get(bucket)?;
+        let target = (*LogTarget::from_settings(config.settings.get(&entry.id)?)?).clone()?;
+        Some(BucketLog { logs: self.clone(), source: bucket.clone(), owner: entry.owner.clone(), target })
     }
 
     /// Whether everything was stored.
     pub fn is_empty(&self) -> bool {
-        self.0.pending.lock().series.is_empty()
+        self.0.pending.lock().streams.is_empty()
     }
 
     fn drop_lines(&self, lines: &str) -> u64 {
@@ -126,15 +126,15 @@ impl BucketLogs {
     }
 
     /// Keeps lines, if there is room, and says whether they are enough for an object now.
-    fn append(&self, series: LogStream, lines: &str) -> bool {
+    fn append(&self, stream: LogStream, lines: &str) -> bool {
         let mut pending = self.0.pending.lock();
-        let of_series = pending.series.get(&series).map_or(0, String::len);
-        if pending.bytes + lines.len() > BYTES_MAX || of_series + lines.len() > SERIES_BYTES_MAX {
+        let stream_bytes = pending.streams.get(&stream).map_or(0, String::len);
+        if pending.bytes + lines.len() > BYTES_MAX || stream_bytes + lines.len() > STREAM_BYTES_MAX {
             pending.dropped += self.drop_lines(lines);
             return false;
         }
         pending.bytes += lines.len();
-        let text = pending.series.entry(series).or_default();
+        let text = pending.streams.entry(stream).or_default();
         let was_due = text.len() >= OBJECT_BYTES;
         text.push_str(lines);
         !was_due && text.len() >= OBJECT_BYTES
@@ -147,8 +147,8 @@ impl BucketLog {
         const DAY_MS: u64 = 86_400_000;
         let day = (self.target.keys == LogKeyFormat::ByEventTime).then_some(entry.time_ms / DAY_MS);
         let Self { source, owner, target, .. } = self;
-        let series = LogStream { source: source.clone(), owner: owner.clone(), target: target.clone(), day };
-        if self.logs.append(series, &entry.line(owner, source.as_str())) {
+        let stream = LogStream { source: source.clone(), owner: owner.clone(), target: target.clone(), day };
+        if self.logs.append(stream, &entry.line(owner, source.as_str())) {
             self.logs.0.is_due.notify_one();
         }
     }
@@ -191,6 +191,6 @@ mod tests {
         quiet.write(&entry);
         assert_eq!(dropped.load(Ordering::Relaxed), before);
         let pending = logs.0.pending.lock();
-        assert!(pending.series.len() == 2 && pending.series.values().all(|text| text.ends_with("- -\n")));
+        assert!(pending.streams.len() == 2 && pending.streams.values().all(|text| text.ends_with("- -\n")));
     }
 }

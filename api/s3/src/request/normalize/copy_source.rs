@@ -9,12 +9,12 @@ const COPY_SOURCE: HeaderName = HeaderName::from_static("x-amz-copy-source");
 /// The header, when it has to be written otherwise.
 pub fn change(headers: &HeaderMap) -> Option<(HeaderName, Option<HeaderValue>)> {
     let original = headers.get(COPY_SOURCE)?;
-    let written = |byte: &u8| match byte {
+    let encode = |byte: &u8| match byte {
         b'+' => "%20".to_owned(),
         byte if byte.is_ascii() => char::from(*byte).to_string(),
         byte => format!("%{byte:02X}"),
     };
-    let source: String = original.as_bytes().iter().map(written).collect();
+    let source: String = original.as_bytes().iter().map(encode).collect();
     let changed = HeaderValue::from_str(&source).ok().filter(|source| source != original)?;
     Some((COPY_SOURCE, Some(changed)))
 }

@@ -119,14 +119,14 @@ pub fn mark(parts: &mut request::Parts, has_document: bool) {
 
 /// Headers for an object to keep that the library would refuse. What is kept is read from those that were sent.
 fn unparsable_headers(headers: &HeaderMap) -> impl Iterator<Item = HeaderName> {
-    let is_unread = |name: &&HeaderName| {
+    let is_unparsable = |name: &&HeaderName| {
         let mut values = headers.get_all(*name).iter();
         // It takes words in metadata apart too, and refuses what only looks like one.
         let is_plain = |value: &HeaderValue| value.to_str().is_ok_and(|text| !text.contains("=?"));
         !values.next().is_some_and(is_plain) || values.next().is_some()
     };
     let kept = headers.keys().filter(|name| is_stored(name.as_str()) && *name != EXPIRES_HEADER);
-    kept.filter(is_unread).cloned()
+    kept.filter(is_unparsable).cloned()
 }
 
 /// Whether there is a range that means nothing.
@@ -134,8 +134,8 @@ fn has_invalid_range(headers: &HeaderMap) -> bool {
     let mut ranges = headers.get_all(RANGE).iter();
     let (first, second) = (ranges.next(), ranges.next());
     // The library reads a suffix of no digits as one of no bytes.
-    let means_something = |text: &str| text.is_empty() || (text != "bytes=-" && Range::parse(text).is_ok());
-    first.is_some_and(|first| second.is_some() || !first.to_str().is_ok_and(means_something))
+    let is_valid = |text: &str| text.is_empty() || (text != "bytes=-" && Range::parse(text).is_ok());
+    first.is_some_and(|first| second.is_some() || !first.to_str().is_ok_and(is_valid))
 }
 
 /// The headers of a request as the client sent them.
@@ -266,7 +266,7 @@ mod tests {
 
     #[test]
     fn a_date_in_the_uri_is_rewritten() {
-        let right = "/b/k?response-expires=Tue%2C%2009%20Aug%202022%2001%3A01%3A01%20GMT";
+        let canonical_uri = "/b/k?response-expires=Tue%2C%2009%20Aug%202022%2001%3A01%3A01%20GMT";
         let is_marked = |method: Method, uri: &str| {
             let mut parts = Request::builder().method(method).uri(uri).body(()).unwrap().into_parts().0;
             mark(&mut parts, false);
@@ -276,8 +276,8 @@ mod tests {
             let uri = format!("/b/k?X-Amz-Signature=s&response-expires={odd}");
             assert!(is_marked(Method::GET, &uri) && is_marked(Method::HEAD, &uri), "{odd}");
             assert!(!is_marked(Method::PUT, &uri), "{odd}");
-            assert_eq!(strip_signature(&uri.parse().unwrap()).unwrap(), right, "{odd}");
+            assert_eq!(strip_signature(&uri.parse().unwrap()).unwrap(), canonical_uri, "{odd}");
         }
-        assert!(!is_marked(Method::GET, right) && !is_marked(Method::GET, "/b/k?response-expires=0"));
+        assert!(!is_marked(Method::GET, canonical_uri) && !is_marked(Method::GET, "/b/k?response-expires=0"));
     }
 }

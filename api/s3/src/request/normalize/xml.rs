@@ -226,7 +226,7 @@ mod tests {
 
     #[test]
     fn all_text_encodings_are_decoded() {
-        for (output, key) in [
+        for (input, key) in [
             ("a&amp;b", "a&amp;b"),
             ("a&#38;b", "a&amp;b"),
             ("a<![CDATA[&]]>b", "a&amp;b"),
@@ -236,15 +236,15 @@ mod tests {
             ("a\r\nb\rc&#13;&#xA;", "a\nb\nc\r\n"),
             ("&#x1;\u{1}&#0;\u{fffe}&#xFFFF;&#128512;", "\u{1}\u{1}\0\u{fffe}\u{ffff}😀"),
         ] {
-            assert_eq!(read(format!("<a><Key>{output}</Key></a>")), Ok(format!("<a><Key>{key}</Key></a>")));
+            assert_eq!(read(format!("<a><Key>{input}</Key></a>")), Ok(format!("<a><Key>{key}</Key></a>")));
         }
     }
 
     #[test]
     fn prefixed_and_legacy_names_are_recognized() {
         let prefixed = "<?xml version='1.0'?>\n<s3:Delete xmlns:s3=\"x\"><s3:Quiet> 1 </s3:Quiet><s3:Object/></s3:Delete>\n";
-        let normalize = "<Delete><Quiet>true</Quiet><Object></Object></Delete>";
-        assert_eq!(read(prefixed).unwrap(), normalize);
+        let expected = "<Delete><Quiet>true</Quiet><Object></Object></Delete>";
+        assert_eq!(read(prefixed).unwrap(), expected);
         let old = "<CompletedMultipartUpload><Part><PartNumber>\n7\n</PartNumber></Part></CompletedMultipartUpload>";
         let new =
             "<CompleteMultipartUpload><Part><PartNumber>7</PartNumber></Part></CompleteMultipartUpload>";

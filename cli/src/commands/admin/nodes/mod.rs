@@ -170,11 +170,11 @@ async fn add(
 /// Has `tenfour up` start more nodes, and waits until they have registered.
 async fn start(metadata: &Metadata, cluster: &ClusterArguments, count: u32) -> Result<Vec<NodeId>> {
     let nodes: Vec<NodeId> = add_nodes(&cluster.data, count)?.into_iter().map(NodeId).collect();
-    let end = Instant::now() + READY_TIMEOUT.scaled();
+    let deadline = Instant::now() + READY_TIMEOUT.scaled();
     loop {
         let map = metadata.refresh_map().await?;
         let Some(late) = nodes.iter().find(|node| !map.nodes.contains_key(node)) else { return Ok(nodes) };
-        if Instant::now() > end {
+        if Instant::now() > deadline {
             bail!(
                 "node {0} has not registered after {1} s; see its log in {2}. Once it has registered, admit it with `tenfour admin node add {0}`",
                 late.0,
@@ -196,7 +196,7 @@ async fn replace(
     let new = match new {
         Some(new) => NodeId(new),
         None if cluster.config.is_none() => match pending_nodes(&*metadata.refresh_map().await?).first() {
-            Some(waiting_nodes) => *waiting_nodes,
+            Some(pending) => *pending,
             None => start(metadata, cluster, 1).await?.first().copied().unwrap_or_default(),
         },
         None => bail!("specify the node that replaces node {}; it must be registered and waiting", old.0),
@@ -242,7 +242,7 @@ async fn wait_until(metadata: &Metadata, left: impl Fn(&ClusterMap) -> Result<us
                 eprintln!("{left} slots remaining");
                 last_reported = left;
             }
-            if map.slots_moving() == 0 && rebalancing::pace_and_rate(metadata).await?.pace.slots == Some(0) {
+            if map.slots_moving() == 0 && rebalancing::fetch_rates(metadata).await?.pace.slots == Some(0) {
                 bail!(
                     "{left} slots remain, but rebalancing is paused; resume it with `tenfour admin rebalance --resume`"
                 );

@@ -63,35 +63,35 @@ pub(super) fn list(found: &[FoundBackup]) {
 ///
 /// A cluster that was founded a second time, over disks that hold backups of the first, numbered its own from 1 again: where numbers and times do
 /// not agree on which is the newest, nobody but the operator can say.
-pub(super) fn choose(found: &[FoundBackup], requested: BackupFilter) -> Result<Chain> {
-    let counts = |backup: &Backup| {
-        requested.number.is_none_or(|number| number == backup.catalogue.number)
-            && requested.before_ms.is_none_or(|before| backup.catalogue.taken_ms <= before)
+pub(super) fn choose(found: &[FoundBackup], filter: BackupFilter) -> Result<Chain> {
+    let matches_filter = |backup: &Backup| {
+        filter.number.is_none_or(|number| number == backup.catalogue.number)
+            && filter.before_ms.is_none_or(|before| backup.catalogue.taken_ms <= before)
     };
     let chains = Chains::new(complete_backups(found));
     let restorable = complete_backups(found)
-        .filter(|backup| counts(backup) && chains.chain_to(backup.catalogue.number).is_ok());
+        .filter(|backup| matches_filter(backup) && chains.chain_to(backup.catalogue.number).is_ok());
     let restorable: Vec<&Backup> = restorable.collect();
     let first = restorable.iter().max_by_key(|backup| backup.catalogue.number);
     // A full backup may have a higher number than an increment that was cut later. In one series, the log says which is the newest.
-    let reach = |backup: &Backup| {
+    let log_position = |backup: &Backup| {
         let applied = backup.catalogue.parts.iter().map(|part| u128::from(part.applied));
         (applied.sum::<u128>(), backup.catalogue.number)
     };
-    let is_of_one_series = |one: &Backup, other: &Backup| one.series == other.series && one.series != 0;
+    let is_same_series = |one: &Backup, other: &Backup| one.series == other.series && one.series != 0;
     let newest = first.and_then(|first| {
-        let same = restorable.iter().filter(|backup| is_of_one_series(first, backup));
-        same.max_by_key(|backup| reach(backup)).or(Some(first))
+        let same = restorable.iter().filter(|backup| is_same_series(first, backup));
+        same.max_by_key(|backup| log_position(backup)).or(Some(first))
     });
     for FoundBackup { number, backup } in found {
         if newest.is_some_and(|newest| *number <= newest.catalogue.number) {
             continue;
         }
         match backup {
-            Err(reason) if requested.number.is_none_or(|requested| requested == *number) => {
+            Err(reason) if filter.number.is_none_or(|filter| filter == *number) => {
                 eprintln!("  backup {number} cannot be used: {reason}");
             }
-            Ok(backup) if counts(backup) => {
+            Ok(backup) if matches_filter(backup) => {
                 if let Err(missing) = chains.chain_to(*number) {
                     eprintln!(
                         "  backup {number} cannot be used without backup {missing}, which is missing or damaged"
@@ -102,10 +102,10 @@ pub(super) fn choose(found: &[FoundBackup], requested: BackupFilter) -> Result<C
         }
     }
     let Some(newest) = newest else {
-        match (requested, found.len()) {
-            (BackupFilter { number: Some(requested), .. }, _) => {
+        match (filter, found.len()) {
+            (BackupFilter { number: Some(filter), .. }, _) => {
                 bail!(
-                    "there is no complete backup {requested} on these disks; --list shows the available backups"
+                    "there is no complete backup {filter} on these disks; --list shows the available backups"
                 )
             }
             (_, 0) => bail!(
@@ -122,7 +122,7 @@ pub(super) fn choose(found: &[FoundBackup], requested: BackupFilter) -> Result<C
         }
     };
     let (number, taken_ms) = (newest.catalogue.number, newest.catalogue.taken_ms);
-    let later = restorable.iter().filter(|other| !is_of_one_series(newest, other));
+    let later = restorable.iter().filter(|other| !is_same_series(newest, other));
     let later = later.max_by_key(|other| other.catalogue.taken_ms).map(|other| &other.catalogue);
     if let Some(later) = later.filter(|later| later.taken_ms > taken_ms) {
         bail!(
@@ -143,11 +143,11 @@ mod tests {
     /// Backups by number, with the time at which those that are whole were taken.
     fn choose_from(backups: &[(u64, Option<u64>)], requested: Option<u64>) -> Result<u64> {
         let found = |&(number, taken_ms): &(u64, Option<u64>)| {
-            let complete_backups =
+            let catalogue =
                 |taken_ms| Catalogue { cluster: ClusterId([1; 16]), number, taken_ms, parts: Vec::new() };
             FoundBackup {
                 number,
-                backup: taken_ms.map(complete_backups).map(Backup::from).ok_or(IncompleteBackup::Unfinished),
+                backup: taken_ms.map(catalogue).map(Backup::from).ok_or(IncompleteBackup::Unfinished),
             }
         };
         let found: Vec<FoundBackup> = backups.iter().map(found).collect();
@@ -158,21 +158,21 @@ mod tests {
     #[test]
     fn newest_backup_is_chosen_unless_bootstrapped_twice() {
         assert_eq!(choose_from(&[(9, None), (8, Some(80)), (7, Some(70))], None).unwrap(), 8);
-        let two_foundings = [(502, Some(80)), (501, Some(70)), (3, Some(95)), (2, Some(90))];
-        let reason = choose_from(&two_foundings, None).unwrap_err().to_string();
+        let bootstrapped_twice = [(502, Some(80)), (501, Some(70)), (3, Some(95)), (2, Some(90))];
+        let reason = choose_from(&bootstrapped_twice, None).unwrap_err().to_string();
         assert!(reason.contains("backup 502 has") && reason.contains("backup 3 was taken later"), "{reason}");
-        assert_eq!(choose_from(&two_foundings, Some(3)).unwrap(), 3);
-        assert_eq!(choose_from(&two_foundings, Some(502)).unwrap(), 502);
+        assert_eq!(choose_from(&bootstrapped_twice, Some(3)).unwrap(), 3);
+        assert_eq!(choose_from(&bootstrapped_twice, Some(502)).unwrap(), 502);
     }
 
     /// A backup of one index group that was cut at this log index; an increment when it follows on another one.
-    fn backup(number: u64, applied: u64, after: Option<(u64, u64)>) -> FoundBackup {
+    fn backup(number: u64, applied: u64, parent: Option<(u64, u64)>) -> FoundBackup {
         let part = GroupSnapshot { group: MetaGroupId(1), applied, first_chunk: 1, chunks: 1, bytes: 1 };
         let catalogue =
             Catalogue { cluster: ClusterId([1; 16]), number, taken_ms: applied, parts: vec![part] };
-        let since = after.map(|(_, since)| (MetaGroupId(1), since)).into_iter().collect();
-        let after = after.map_or(0, |(after, _)| after);
-        FoundBackup { number, backup: Ok(Backup { catalogue, series: 7, parent: after, since }) }
+        let since = parent.map(|(_, since)| (MetaGroupId(1), since)).into_iter().collect();
+        let parent = parent.map_or(0, |(parent, _)| parent);
+        FoundBackup { number, backup: Ok(Backup { catalogue, series: 7, parent, since }) }
     }
 
     #[test]

@@ -126,10 +126,10 @@ mod tests {
         assert_eq!(check_with(&[], 3, 1, RestoreSource::Backup), Ok(0));
         assert!(check_with(&[2, 3], 3, 1, RestoreSource::Backup).unwrap_err().contains("form a majority"));
         assert!(check_with(&[2], 3, 1, RestoreSource::Backup).unwrap_err().contains("--from-replica"));
-        let learns = check_with(&[2, 4], 3, 1, RestoreSource::Backup).unwrap_err();
+        let with_learner = check_with(&[2, 4], 3, 1, RestoreSource::Backup).unwrap_err();
         assert!(
-            learns.contains("--from-replica"),
-            "one that does not vote is no part of a majority: {learns}"
+            with_learner.contains("--from-replica"),
+            "one that does not vote is no part of a majority: {with_learner}"
         );
         assert!(
             check_with(&[2], 3, 1, RestoreSource::Replica)

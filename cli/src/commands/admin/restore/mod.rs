@@ -111,7 +111,8 @@ impl RestoreJob {
     /// Blocks.
     fn run(&self, arguments: &RestoreArguments) -> Result<()> {
         // What was left of a restoration from a backup is older than the replica that is to be taken now.
-        let is_requested = |left: &Restored| arguments.from_replica.is_none() || left.is_from_replica();
+        let is_requested =
+            |interrupted: &Restored| arguments.from_replica.is_none() || interrupted.is_from_replica();
         if !arguments.list
             && let Some(restored) = resume(&self.replicas)?.filter(is_requested)
             && !self.is_superseded(&restored)?
@@ -163,13 +164,13 @@ impl RestoreJob {
     }
 
     /// Whether the cluster went on without the replicas that were left beside their places, and was backed up since: others have begun again meanwhile.
-    fn is_superseded(&self, left: &Restored) -> Result<bool> {
-        let whole_ms = left.completed_ms()?;
+    fn is_superseded(&self, interrupted: &Restored) -> Result<bool> {
+        let completed_ms = interrupted.completed_ms()?;
         // Who cannot look at the disks finishes what there is.
         let Ok(Some(disks)) = self.disks() else { return Ok(false) };
         let found = disks.backups();
-        let mut whole = found.iter().filter_map(|found| found.backup.as_ref().ok());
-        Ok(whole.any(|backup| backup.catalogue.taken_ms > whole_ms))
+        let mut complete = found.iter().filter_map(|found| found.backup.as_ref().ok());
+        Ok(complete.any(|backup| backup.catalogue.taken_ms > completed_ms))
     }
 
     fn run_from_replica(&self, dir: &Path, is_confirmed: bool) -> Result<()> {
@@ -185,9 +186,10 @@ impl RestoreJob {
         let others = self.joining_replicas(&survivor)?;
         let (disks, known) = (self.disks()?, survivor.backups()?);
         let found = disks.as_ref().map(|disks| disks.backups()).unwrap_or_default();
-        let whole = found.iter().filter_map(|found| Some(&found.backup.as_ref().ok()?.catalogue));
-        if let Some(newer) =
-            whole.max_by_key(|whole| whole.number).filter(|whole| whole.number > known.last_started)
+        let complete = found.iter().filter_map(|found| Some(&found.backup.as_ref().ok()?.catalogue));
+        if let Some(newer) = complete
+            .max_by_key(|complete| complete.number)
+            .filter(|complete| complete.number > known.last_started)
         {
             bail!(
                 "this replica was lagging: backup {}, taken {} ago, is newer. Omit --from-replica to restore that backup, or add --skip-disks to use the replica anyway",
@@ -243,7 +245,7 @@ impl RestoreJob {
             others,
             in_use: &in_use,
             shards: shards.as_mut().map(|shards| shards as &mut dyn Iterator<Item = StoredShard>),
-            on_mismatch: &mut |notable| differences.record(&notable),
+            on_mismatch: &mut |mismatch| differences.record(&mismatch),
         };
         let (restored, compared) = restore(&self.replicas, source)?;
         Ok((restored, compared, differences.finish()?))

@@ -55,11 +55,11 @@ pub(super) async fn for_multi_host_cluster(arguments: &RestoreArguments, path: &
     let mut file: MetaFile = config::read_process_config(path, arguments.host.as_deref())?;
     file.cluster.add_known_replicas(path);
     file.cluster.apply_to_process();
-    let number = |(id, address): (&String, &HostPort)| {
+    let parse_peer = |(id, address): (&String, &HostPort)| {
         let id: u64 = id.parse().with_context(|| format!("peers: invalid replica id {id:?}"))?;
         Ok((id, address.clone()))
     };
-    let configured = file.peers.iter().map(number).collect::<Result<BTreeMap<u64, HostPort>>>()?;
+    let configured = file.peers.iter().map(parse_peer).collect::<Result<BTreeMap<u64, HostPort>>>()?;
     let own_address = configured.get(&file.id).cloned().unwrap_or_else(|| file.listen.clone());
     let (shards, topology) = find_disks(arguments, path, &file.cluster).await?;
     // Replicas that still run are looked for at every address that they ever had.
@@ -88,10 +88,10 @@ pub(super) async fn for_multi_host_cluster(arguments: &RestoreArguments, path: &
     if let Some(into) = &arguments.into {
         require_declared_mounts(into)?;
         std::fs::create_dir_all(into).with_context(|| format!("failed to create {}", into.display()))?;
-        let hosts = listed(&peers);
-        let place =
+        let hosts = format_replicas(&peers);
+        let locate =
             |(id, address)| (id, ReplicaLocation { address, dir: into.join(format!("replica-{id}")) });
-        job.replicas = peers.into_iter().map(place).collect();
+        job.replicas = peers.into_iter().map(locate).collect();
         job.report = into.join("restored-metadata.txt");
         job.next_steps = format!(
             "copy {}/replica-N to the machine of replica N ({hosts}), as the `folder` in its configuration, and start all replicas. Set `replace_lost = true` where the configured id differs from N",
@@ -112,7 +112,7 @@ pub(super) async fn for_multi_host_cluster(arguments: &RestoreArguments, path: &
     job.others =
         peers.into_iter().filter(|(id, address)| *id != file.id && *address != own_address).collect();
     if arguments.from_replica.is_none() && !job.others.is_empty() {
-        println!("the other metadata replicas: {}", listed(&job.others));
+        println!("the other metadata replicas: {}", format_replicas(&job.others));
     }
     job.replicas = BTreeMap::from([(file.id, ReplicaLocation { address: own_address, dir: file.folder })]);
     job.next_steps = "start this replica (`systemctl start tenfour@meta`), then start the others with empty directories and `replace_lost = true` in the `meta` options; they join automatically. Until then, this replica holds the only copy of the metadata"
@@ -156,7 +156,7 @@ fn current_replicas(topology: Topology) -> BTreeMap<u64, HostPort> {
     by_address.into_iter().map(|(address, id)| (id, address)).collect()
 }
 
-fn listed(replicas: &BTreeMap<u64, HostPort>) -> String {
+fn format_replicas(replicas: &BTreeMap<u64, HostPort>) -> String {
     replicas.iter().map(|(id, address)| format!("{id} at {address}")).collect::<Vec<_>>().join(", ")
 }
 
@@ -178,11 +178,11 @@ fn check_file_owner(path: &Path) -> Result<()> {
 /// The nodes that discovery starts from: those of `--nodes`, or all in a file for all hosts.
 fn nodes(arguments: &RestoreArguments, path: &Path) -> Result<Vec<NodeAddress>> {
     if !arguments.nodes.is_empty() {
-        let place = |name: &String| {
+        let resolve = |name: &String| {
             let endpoints = endpoints(std::slice::from_ref(name))?;
             Ok(NodeAddress::new(name.clone(), endpoints))
         };
-        return arguments.nodes.iter().map(place).collect();
+        return arguments.nodes.iter().map(resolve).collect();
     }
     let table = read_table(path)?;
     if !SharedConfig::is_shared(&table) {
@@ -196,9 +196,9 @@ fn nodes(arguments: &RestoreArguments, path: &Path) -> Result<Vec<NodeAddress>> 
     for host in shared.hosts.iter().filter(|host| host.roles().any(|role| role == "node")) {
         let file: NodeFile = shared.process_config(host, "node")?.try_into()?;
         // Which ports `auto` stands for is known on that host alone.
-        let listen = file.listen.iter().map(|place| match place.strip_prefix("auto:").map(str::parse) {
+        let listen = file.listen.iter().map(|resolve| match resolve.strip_prefix("auto:").map(str::parse) {
             Some(Ok(port)) => host.endpoint(port),
-            _ => place.clone(),
+            _ => resolve.clone(),
         });
         // One that cannot be reached from here is told of like one that does not answer.
         let endpoints = endpoints(&listen.collect::<Vec<_>>()).unwrap_or_default();

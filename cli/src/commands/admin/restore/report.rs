@@ -20,20 +20,21 @@ impl DifferenceLog {
     pub(super) fn create(path: &Path) -> Result<Self> {
         let name = path.file_name().unwrap_or_default();
         let candidates = [path.to_owned(), std::env::temp_dir().join(name)];
-        let mut last = None;
+        let mut last_error = None;
         for path in candidates {
             match File::create(&path) {
                 Ok(file) => return Ok(Self { path, out: BufWriter::new(file) }),
-                Err(error) => last = Some(error),
+                Err(error) => last_error = Some(error),
             }
         }
-        last.map_or_else(|| Err(std::io::ErrorKind::NotFound.into()), Err)
+        last_error
+            .map_or_else(|| Err(std::io::ErrorKind::NotFound.into()), Err)
             .with_context(|| format!("failed to write {}", path.display()))
     }
 
     /// What cannot be written is said at the end: the restoration goes on.
-    pub(super) fn record(&mut self, notable: &Mismatch) {
-        let _ = match notable {
+    pub(super) fn record(&mut self, mismatch: &Mismatch) {
+        let _ = match mismatch {
             Mismatch::Unreadable(stripe) => writeln!(self.out, "unreadable {stripe}"),
             Mismatch::Newer(stripe) => writeln!(self.out, "newer {stripe}"),
         };

@@ -177,8 +177,8 @@ mod ethernet {
         assert_served(&ok(get("/photos/k", &into.token).header("range", "bytes=6-"), &world).await, "206", 5);
         assert_eq!(into.memory(), b"world...");
         assert_eq!(outcome(&get("/photos/k", &into.token).send(world.address).await).1, "InvalidRDMAToken");
-        let begins = u64::from_str_radix(&client.token[..16], 16).unwrap();
-        let part = format!("{}:{:016x}:{:016x}", client.token, begins + 6, 4);
+        let base_address = u64::from_str_radix(&client.token[..16], 16).unwrap();
+        let part = format!("{}:{:016x}:{:016x}", client.token, base_address + 6, 4);
         assert_served(&ok(put("/photos/part", &part), &world).await, "200", 4);
         assert_eq!(read_over_http(&world, "/photos/part").await.unwrap(), b"worl");
         let id = upload(&world, "/photos/parts").await;
@@ -204,8 +204,8 @@ mod ethernet {
         let world = start(TokenConfig::default()).await;
         let mut client = Client::with(&pattern(1, 100_000));
         let before = client.command("count");
-        let begins = u64::from_str_radix(&client.token[..16], 16).unwrap();
-        let further = client.token_with(0, &format!("{:016x}", begins + 1));
+        let base_address = u64::from_str_radix(&client.token[..16], 16).unwrap();
+        let further = client.token_with(0, &format!("{:016x}", base_address + 1));
         let longer = client.token_with(1, "000186a1");
         let (other_key, other_target) = (client.token_with(2, "0badc0de"), client.token_with(4, "0c0ffe"));
         ok(Call::new("PUT", "/photos/old", ALICE).body("old"), &world).await;
@@ -243,11 +243,11 @@ mod ethernet {
     #[ignore = "needs the card's stand-in, which other tests start"]
     async fn unresponsive_client_fails_only_its_own_transfer() {
         let world = start(TokenConfig::default()).await;
-        let mut silent = Client::with(&pattern(1, 3 << 20));
+        let mut stalled = Client::with(&pattern(1, 3 << 20));
         let (from, into) = (Client::with(&pattern(2, 1 << 20)), Client::with(&vec![0; 1 << 20]));
-        assert_served(&ok(put("/photos/large", &silent.token), &world).await, "200", 3 << 20);
-        silent.command("stall");
-        let (address, token) = (world.address, silent.token.clone());
+        assert_served(&ok(put("/photos/large", &stalled.token), &world).await, "200", 3 << 20);
+        stalled.command("stall");
+        let (address, token) = (world.address, stalled.token.clone());
         let (lost_put, lost_get) = (put("/photos/k", &token), get("/photos/large", &token));
         let lost = tokio::spawn(async move { tokio::join!(lost_put.send(address), lost_get.send(address)) });
         assert_served(&ok(put("/photos/k", &from.token), &world).await, "200", 1 << 20);
@@ -266,9 +266,9 @@ mod ethernet {
         }
         drop(abandoned);
         wait_until_empty(&world).await;
-        silent.command("go");
-        assert_served(&ok(put("/photos/k", &silent.token), &world).await, "200", 3 << 20);
-        for client in [silent, from, into] {
+        stalled.command("go");
+        assert_served(&ok(put("/photos/k", &stalled.token), &world).await, "200", 3 << 20);
+        for client in [stalled, from, into] {
             client.stop();
         }
         world.stop().await;

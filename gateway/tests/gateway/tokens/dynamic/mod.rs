@@ -24,16 +24,16 @@ fn compile(into: &Path, arguments: &[&str]) {
 /// Runs the tests of a module of [`card`] where such a card is.
 fn with_card(kind: &str, module: &str) {
     let dir = TempDir::new().unwrap();
-    let place = |name: &str| -> PathBuf { dir.path().join(name) };
-    let library = place("libmlx5.so.1");
+    let path_in_dir = |name: &str| -> PathBuf { dir.path().join(name) };
+    let library = path_in_dir("libmlx5.so.1");
     let text = library.to_str().unwrap();
     compile(&library, &["-fPIC", "-shared", "-Wl,-soname,libmlx5.so.1", "card.c", "-lpthread"]);
-    compile(&place("client"), &["client.c", text]);
-    std::fs::write(place("fabric"), "").unwrap();
+    compile(&path_in_dir("client"), &["client.c", text]);
+    std::fs::write(path_in_dir("fabric"), "").unwrap();
     let mut tests = Command::new(std::env::current_exe().unwrap());
     tests.args(["--ignored", "--test-threads=1", &format!("tokens::dynamic::card::{module}::")]);
-    tests.env("LD_PRELOAD", &library).env("TENFOUR_FABRIC", place("fabric")).env("TENFOUR_CARD", kind);
-    let output = tests.env(CLIENT, place("client")).output().unwrap();
+    tests.env("LD_PRELOAD", &library).env("TENFOUR_FABRIC", path_in_dir("fabric")).env("TENFOUR_CARD", kind);
+    let output = tests.env(CLIENT, path_in_dir("client")).output().unwrap();
     let (out, errors) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
     let has_run = out.contains("test result: ok. ") && !out.contains("test result: ok. 0 passed");
     assert!(output.status.success() && has_run, "{out}\n{errors}");

@@ -45,7 +45,7 @@ impl Locations {
 
     /// Whether a group is known to be on other replicas than this one, and does not come to it.
     pub fn is_elsewhere(&self, group: MetaGroupId, replica: u64) -> bool {
-        let comes = |current: &GroupMove| current.group == group && current.to == replica;
-        !self.may_host(group, replica) && !self.current.as_ref().is_some_and(comes)
+        let is_incoming = |current: &GroupMove| current.group == group && current.to == replica;
+        !self.may_host(group, replica) && !self.current.as_ref().is_some_and(is_incoming)
     }
 }

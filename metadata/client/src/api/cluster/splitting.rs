@@ -22,14 +22,14 @@ pub struct Grouping {
 impl Grouping {
     /// The groups that may have a row of a stripe which names this one: itself, and all that came out of it.
     pub fn with_descendants(&self, group: MetaGroupId) -> Vec<MetaGroupId> {
-        let mut with_descendants = vec![group];
+        let mut groups = vec![group];
         // A group has a higher number than the one that it came out of.
         for (child, parent) in &self.parents {
-            if with_descendants.contains(parent) {
-                with_descendants.push(*child);
+            if groups.contains(parent) {
+                groups.push(*child);
             }
         }
-        with_descendants
+        groups
     }
 }
 

@@ -44,10 +44,10 @@ struct Allocation {
 
 impl Allocation {
     fn new(groups: Vec<(MetaGroupId, Vec<BucketUsage>)>) -> Self {
-        let of = |(group, usage): (MetaGroupId, Vec<BucketUsage>)| {
+        let first_usage = |(group, usage): (MetaGroupId, Vec<BucketUsage>)| {
             (group, usage.first().copied().unwrap_or_default())
         };
-        let groups: Vec<(MetaGroupId, BucketUsage)> = groups.into_iter().map(of).collect();
+        let groups: Vec<(MetaGroupId, BucketUsage)> = groups.into_iter().map(first_usage).collect();
         let revision = groups.iter().map(|(_, usage)| usage.revision).max().unwrap_or(0);
         let is_converged = groups.iter().all(|(_, usage)| usage.revision == revision);
         Self { groups, revision, is_converged }
@@ -61,8 +61,8 @@ impl Metadata {
         for batch in buckets.chunks(USAGE_BUCKETS_MAX) {
             let Some(groups) = self.usage_by_group(batch).await? else { return Ok(None) };
             let sum = |at: usize| {
-                let of_groups = groups.iter().filter_map(|(_, usage)| usage.get(at));
-                of_groups.fold(Usage::default(), |sum, usage| sum.plus(usage.used))
+                let per_group = groups.iter().filter_map(|(_, usage)| usage.get(at));
+                per_group.fold(Usage::default(), |sum, usage| sum.plus(usage.used))
             };
             all.extend((0..batch.len()).map(sum));
         }

@@ -41,15 +41,15 @@ pub(super) fn next_step(quota: Option<u64>, parts: &[GroupQuota], (at, need): (u
     let capacity = |part: &GroupQuota| part.share.unwrap_or(0).max(part.used);
     let free = quota.checked_sub(sum(parts.iter().map(capacity))).filter(|_| is_limited);
     let space = parts.get(at).map_or(u64::MAX, |part| capacity(part) - part.used);
-    let lack = need.saturating_sub(space);
+    let shortfall = need.saturating_sub(space);
     let allocate = |share: &dyn Fn(usize, &GroupQuota) -> u64| {
         Step::Allocate(parts.iter().enumerate().map(|(index, part)| Some(share(index, part))).collect())
     };
     match free {
-        Some(_) if lack == 0 => Step::Settled,
-        Some(free) if lack <= free => {
-            let (each, left) = ((free - lack) / count, (free - lack) % count);
-            allocate(&|index, part| capacity(part) + each + if index == at { lack + left } else { 0 })
+        Some(_) if shortfall == 0 => Step::Settled,
+        Some(free) if shortfall <= free => {
+            let (each, left) = ((free - shortfall) / count, (free - shortfall) % count);
+            allocate(&|index, part| capacity(part) + each + if index == at { shortfall + left } else { 0 })
         }
         // More is there than there may be: nobody takes anything.
         None if rest == 0 && parts.iter().all(|part| part.share == Some(0)) => Step::Settled,

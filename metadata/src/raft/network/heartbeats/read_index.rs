@@ -38,7 +38,7 @@ impl GroupLiveness {
             let mut probes: FuturesUnordered<_> = probes.collect();
             while !has_majority(membership, |id| following.contains(id)) {
                 match probes.next().await {
-                    Some(probe_follower) => following.extend(probe_follower),
+                    Some(follower) => following.extend(follower),
                     None => return false,
                 }
             }
@@ -54,10 +54,11 @@ impl GroupLiveness {
 
     /// The peer's id, if it says that it follows who leads by this vote.
     async fn probe_follower(&self, vote: Vote, id: u64, link: &Link) -> Option<u64> {
-        let pipe = link.connection().await.ok().filter(|pipe| pipe.max_level >= GROUP_HEARTBEATS)?;
+        let connection =
+            link.connection().await.ok().filter(|connection| connection.max_level >= GROUP_HEARTBEATS)?;
         let (group, wait) = (self.network.group, self.heartbeat);
         let response =
-            pipe.request_with_timeout(wait, Kind::ConfirmLeader, group, encode(&vote)).await.ok()?;
+            connection.request_with_timeout(wait, Kind::ConfirmLeader, group, encode(&vote)).await.ok()?;
         (response.kind == Kind::Done && response.decode() == Some(true)).then_some(id)
     }
 }

@@ -13,13 +13,13 @@ use tenfour_metadata_client::api::index::{
 };
 use tenfour_types::BucketId;
 
-fn counted(table: &dyn Table) -> Result<Option<CountProgress>, TableError> {
+fn count_progress(table: &dyn Table) -> Result<Option<CountProgress>, TableError> {
     progress_with_tag(table, tag::LEAVING_COUNTED)
 }
 
 /// Whether what leaves is counted.
 pub(in crate::state::index) fn is_counted(table: &dyn Table) -> Result<bool, TableError> {
-    Ok(counted(table)? == Some(CountProgress::All))
+    Ok(count_progress(table)? == Some(CountProgress::All))
 }
 
 /// Begins to count.
@@ -77,7 +77,7 @@ pub(super) fn record_change(
     after: Usage,
 ) -> Result<(), TableError> {
     let Some(leaving) = LeavingKeys::load(table)? else { return Ok(()) };
-    if !is_leaving(&leaving, row) || !counted(table)?.is_some_and(|counted| counted.covers(row)) {
+    if !is_leaving(&leaving, row) || !count_progress(table)?.is_some_and(|counted| counted.covers(row)) {
         return Ok(());
     }
     change(table, bucket, before, after)
@@ -93,7 +93,7 @@ pub(super) fn record_move(
     if LeavingKeys::load(table)?.is_none_or(|leaving| !is_leaving(&leaving, UsageRow::Version(from))) {
         return Ok(());
     }
-    let Some(counted) = counted(table)? else { return Ok(()) };
+    let Some(counted) = count_progress(table)? else { return Ok(()) };
     let usage =
         |key| if counted.covers(UsageRow::Version(key)) { Usage::object(bytes) } else { Usage::default() };
     change(table, bucket, usage(from), usage(to))
@@ -105,13 +105,14 @@ pub(in crate::state::index) fn backfill(
     limit: u32,
 ) -> Result<IndexReply, TableError> {
     let limit = (limit as usize).clamp(1, STRIPES_MAX);
-    let (Some(leaving), Some(counted)) = (LeavingKeys::load(group.table)?, counted(group.table)?) else {
+    let (Some(leaving), Some(counted)) = (LeavingKeys::load(group.table)?, count_progress(group.table)?)
+    else {
         return Ok(Ok(IndexDone::Done));
     };
-    let requested = |row: UsageRow<'_>| is_leaving(&leaving, row);
+    let filter = |row: UsageRow<'_>| is_leaving(&leaving, row);
     let (found, upto): (Sums, CountProgress) = match counted {
-        CountProgress::Versions(upto) => count_versions(group.table, &successor(upto), limit, &requested)?,
-        CountProgress::Uploads(upto) => count_uploads(group.table, &successor(upto), limit, &requested)?,
+        CountProgress::Versions(upto) => count_versions(group.table, &successor(upto), limit, &filter)?,
+        CountProgress::Uploads(upto) => count_uploads(group.table, &successor(upto), limit, &filter)?,
         CountProgress::All => return Ok(Ok(IndexDone::Done)),
     };
     for (bucket, usage) in found {
@@ -176,14 +177,12 @@ mod tests {
 
     #[test]
     fn split_shares_add_up_to_the_original() {
-        for (share, staying, is_leaving) in
+        for (share, staying, leaving) in
             [(100, 30, 20), (100, 0, 0), (10, 30, 20), (0, 3, 2), (51, 25, 25), (u64::MAX, 1, 1)]
         {
-            let (first, second) = split_share(Some(share), staying, is_leaving);
+            let (first, second) = split_share(Some(share), staying, leaving);
             assert_eq!(first.unwrap() + second.unwrap(), share);
-            assert!(
-                share < staying + is_leaving || (first.unwrap() >= staying && second.unwrap() >= is_leaving)
-            );
+            assert!(share < staying + leaving || (first.unwrap() >= staying && second.unwrap() >= leaving));
         }
         assert_eq!(split_share(None, 1, 1), (None, None));
     }

@@ -47,12 +47,12 @@ async fn idle_end_detects_loss_of_peer_host() {
     assert_eq!(listening.error(), Some(ConnectionError::PeerGone));
     drop((grant, listening));
     let pool = client.pool();
-    let whole = async {
+    let all_freed = async {
         while pool.free_bytes() < pool.capacity_bytes() {
             sleep(Duration::from_millis(10)).await;
         }
     };
-    timeout(Duration::from_secs(60), whole).await.expect("its memory comes back");
+    timeout(Duration::from_secs(60), all_freed).await.expect("its memory comes back");
 }
 
 /// They were due while another thread posted, and the receive queue was full when that was through.

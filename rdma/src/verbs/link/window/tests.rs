@@ -59,8 +59,8 @@ async fn transfers_issue_no_firmware_commands() {
     let before = FIRMWARE_COMMANDS.load(Ordering::Relaxed);
     // More than a window has keys.
     for round in 0..=600_u32 {
-        let within = Duration::from_secs(60);
-        timeout(within, transfer(&domains, &ends, round as u8)).await.expect("no transfer takes so long");
+        let time_limit = Duration::from_secs(60);
+        timeout(time_limit, transfer(&domains, &ends, round as u8)).await.expect("no transfer takes so long");
     }
     assert_eq!(FIRMWARE_COMMANDS.load(Ordering::Relaxed), before);
     let free = || domains.iter().all(|domain| domain.pool().free_bytes() == domain.pool().capacity_bytes());
@@ -108,8 +108,8 @@ async fn pool_uses_reserved_huge_pages() {
     assert_eq!(std::fs::read_to_string(pages).unwrap().trim(), "4", "the machine has the memory");
     let domain = open("huge", &ClusterKey::generate(), Tunables::default());
     let maps = std::fs::read_to_string("/proc/self/smaps").unwrap();
-    let (_, of_pool) = maps.split_once("tenfour-huge").expect("the pool is mapped");
-    let size = of_pool.lines().find_map(|line| line.strip_prefix("KernelPageSize:")).unwrap();
+    let (_, pool_mapping) = maps.split_once("tenfour-huge").expect("the pool is mapped");
+    let size = pool_mapping.lines().find_map(|line| line.strip_prefix("KernelPageSize:")).unwrap();
     assert_eq!(size.trim(), "2048 kB");
     drop(domain);
     std::fs::write(pages, "0").unwrap();
