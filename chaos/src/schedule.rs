@@ -292,7 +292,10 @@ mod tests {
             kinds.into_iter().for_each(|kind| *seeds.entry(kind).or_insert(0) += 1);
         }
         assert_eq!(seeds.len(), Kind::value_variants().len());
-        assert!(seeds.values().all(|seeds| *seeds > 150), "of 200 plans, so many have it: {seeds:?}");
+        assert!(
+            seeds.values().all(|seeds| *seeds > 150),
+            "number of plans (out of 200) that contain each kind: {seeds:?}"
+        );
     }
 
     #[test]

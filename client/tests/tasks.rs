@@ -75,11 +75,11 @@ fn every_public_call_is_covered() {
             let name = call.split('(').next().unwrap();
             assert!(
                 this_file.contains(&format!(".{name}(")) || name == "connect",
-                "{name} of {}",
+                "{name} in {} is not covered",
                 file.display()
             );
             calls += 1;
         }
     }
-    assert!(calls > 15, "the calls were found: {calls}");
+    assert!(calls > 15, "only {calls} calls were found");
 }

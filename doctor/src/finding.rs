@@ -71,5 +71,5 @@ impl Finding {
 #[cfg(test)]
 pub fn find_by_prefix<'a>(findings: &'a [Finding], prefix: &str) -> &'a Finding {
     let found = findings.iter().find(|finding| finding.text.starts_with(prefix));
-    found.unwrap_or_else(|| panic!("nothing begins with {prefix:?}: {findings:#?}"))
+    found.unwrap_or_else(|| panic!("no finding starts with {prefix:?}: {findings:#?}"))
 }

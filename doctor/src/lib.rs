@@ -231,7 +231,7 @@ mod tests {
         assert!(text.contains(" fatal problems") && !text.contains("no fatal problems"), "{text}");
         let script = as_commands(&findings);
         assert!(script.lines().any(|line| line == "ip link set dev eth1 mtu 9000"), "{script}");
-        assert!(!script.contains("ss -ltnp"), "what was not seen needs no mending: {script}");
+        assert!(!script.contains("ss -ltnp"), "unchecked findings need no fix: {script}");
         let json: serde_json::Value = serde_json::from_str(&as_json(&findings)).unwrap();
         assert_eq!(json["stops"], count(&findings, Severity::Stops));
         assert_eq!(json["findings"][0]["verdict"], "stops");

@@ -178,11 +178,11 @@ mod tests {
             "{other:?}"
         );
         assert!(run_check("node", "10.0.0.4:9201").text.starts_with("the node is listening on"));
-        assert!(run_check("meta", "10.0.0.4:9472").text.contains("is free"), "a connection is no listener");
         assert!(
-            run_check("meta", "127.0.0.2:9101").text.contains("is free"),
-            "all of 127.0.0.0/8 is this host"
+            run_check("meta", "10.0.0.4:9472").text.contains("is free"),
+            "an established connection is not a listener"
         );
+        assert!(run_check("meta", "127.0.0.2:9101").text.contains("is free"), "all of 127.0.0.0/8 is local");
         let foreign = run_check("meta", "10.0.0.5:9101");
         assert!(foreign.verdict == Severity::Stops && foreign.text.contains("not an address of this host"));
     }

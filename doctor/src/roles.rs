@@ -254,7 +254,7 @@ gateway = true
         assert_eq!((meta.endpoints[0].port(), node.endpoints[0].port()), (9101, 9201));
         assert!(node.endpoints[0].is_rdma && node.endpoints[0].is_tcp && !storage.needs_rdma);
         assert_eq!((node.disks.len(), node.disks[1].capacity), (2, Some(1 << 40)));
-        assert_eq!(node.registered, (1 << 30) + 2 * (32 << 20), "repair takes some for each disk");
+        assert_eq!(node.registered, (1 << 30) + 2 * (32 << 20), "includes repair memory for each disk");
         assert!(node.descriptors > 1300);
         let edge = HostConfig::read(Some(&file), Some("edge")).unwrap();
         let endpoints = &edge.roles[0].endpoints;

@@ -96,6 +96,6 @@ mod tests {
         assert_eq!((root.text("/sys/empty"), root.text("/sys/none")), (None, None));
         assert_eq!(root.names("/"), ["proc", "sys"]);
         assert!(root.is_absent("/sys/none") && !root.is_absent("/sys/empty"));
-        assert!(!root.is_absent("/sys/empty/below"), "nobody can look there");
+        assert!(!root.is_absent("/sys/empty/below"), "a failed lookup does not prove absence");
     }
 }

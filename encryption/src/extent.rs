@@ -213,11 +213,11 @@ mod tests {
             let opened = opener.open(number, package, &mut buffer);
             assert!(
                 opened.is_ok() || buffer.iter().all(|byte| *byte == 0),
-                "what does not open is not shown"
+                "the output must be zeroed on failure"
             );
             plain.extend_from_slice(&buffer[..opened?]);
         }
-        assert!(plain.len() < range.len() + 2 * PLAIN_BYTES, "no package more than it takes");
+        assert!(plain.len() < range.len() + 2 * PLAIN_BYTES, "more packages were read than necessary");
         Ok(plain[skipped..skipped + range.len()].to_vec())
     }
 
@@ -240,7 +240,7 @@ mod tests {
             assert_eq!((stored_bytes(plain), plain_bytes(stored)), (stored, plain));
         }
         assert_eq!(plain_bytes(TRAILER_BYTES), 0);
-        assert_eq!(plain_bytes(PACKAGE_BYTES + 3), PLAIN_BYTES, "no room for a package of one byte");
+        assert_eq!(plain_bytes(PACKAGE_BYTES + 3), PLAIN_BYTES, "too little space for a one-byte package");
     }
 
     #[test]
@@ -255,7 +255,7 @@ mod tests {
         };
         let all: [Vec<Vec<u8>>; 2] = [nonces(&one), nonces(&other)];
         let distinct: std::collections::BTreeSet<&Vec<u8>> = all.iter().flatten().collect();
-        assert_eq!(distinct.len(), 4, "also when a stripe's id was given out twice");
+        assert_eq!(distinct.len(), 4, "nonces must differ even if a stripe id is reused");
         assert!(one.chunks(16).zip(other.chunks(16)).all(|(one, other)| one != other));
         assert!(one.chunks(16).zip(plain.chunks(16)).all(|(one, plain)| one != plain));
     }

@@ -155,12 +155,12 @@ fn verified_reconstruction_reports_the_bad_shard() {
                     }
                     Err(other) => panic!("{}: {other}", codec.name()),
                 }
-                assert!(reported.len() < 2, "{} named {reported:?}", codec.name());
+                assert!(reported.len() < 2, "{} reported {reported:?}", codec.name());
             }
             assert_eq!(buffer, good[lost], "{} shard {bad}", codec.name());
             assert!(
                 reported.is_empty() || reported == [(bad, at / 16384)],
-                "{} named {reported:?}",
+                "{} reported {reported:?}",
                 codec.name()
             );
             // Ten shards, the bad one among them, all have to be read.

@@ -282,10 +282,10 @@ mod tests {
         damaged[20_000] ^= 4;
         table.insert(range, Entry { bytes: damaged.into(), ..entry });
         let before = StripeRange { end: 16_384, ..range };
-        assert_eq!(cache.get(range, before), Some(bytes.slice(..16_384)), "another block is whole");
+        assert_eq!(cache.get(range, before), Some(bytes.slice(..16_384)), "other blocks are intact");
         assert_eq!(cache.get(range, range), None);
         assert_eq!(cache.counters.cache_damaged.load(Ordering::Relaxed), 1);
-        assert_eq!(cache.get(range, before), None, "it is gone");
+        assert_eq!(cache.get(range, before), None, "the entry was removed");
     }
 
     #[test]
@@ -314,7 +314,7 @@ mod tests {
             read(&cache, object, 4 * KIB);
         }
         let hits = hot.filter(|object| read(&cache, *object, 4 * KIB)).count();
-        assert!(hits > 180, "{hits} of 200 are still here");
+        assert!(hits > 180, "only {hits} of 200 are still cached");
     }
 
     #[test]

@@ -271,14 +271,14 @@ mod tests {
         assert_eq!(
             memory.pool.free_bytes(),
             (16 << 20) - spares - large,
-            "nothing is kept of what was not enough"
+            "a failed allocation should keep no memory"
         );
         let waiting = tokio::spawn({
             let memory = memory.clone();
             async move { memory.take(&[8 << 20, 1 << 20]).await.map(|buffers| buffers.len()) }
         });
         tokio::time::sleep(Duration::from_millis(20)).await;
-        assert!(memory.take(&[8 << 20]).await.is_err(), "its turn did not come");
+        assert!(memory.take(&[8 << 20]).await.is_err(), "the later request should time out");
         drop(held);
         assert!(waiting.await.unwrap().is_err() || memory.try_take(&[8 << 20]).is_some());
     }
@@ -305,6 +305,6 @@ mod tests {
         let mut spare = timeout(Duration::from_secs(1), memory.spare(100)).await.unwrap();
         assert_eq!(spare.bytes().len(), RECORD_BYTES_MAX);
         drop(rest);
-        assert_eq!(memory.spare(100).await.bytes().len(), 100, "the pool comes first");
+        assert_eq!(memory.spare(100).await.bytes().len(), 100, "the pool should be preferred over spares");
     }
 }

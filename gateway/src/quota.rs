@@ -303,7 +303,7 @@ mod tests {
             user_quotas.map(|(key, text)| (Quota::user_document(key), text.to_owned())).into_iter().collect();
         config.identities = Arc::new(Identities { documents, ..Identities::default() });
         assert!(is_limited(&config, "songs") && !is_limited(&config, "films"));
-        assert!(is_limited(&config, "new"), "whoever decides asks for the newest version");
+        assert!(is_limited(&config, "new"), "an unknown bucket may have a quota");
     }
 
     #[test]
@@ -317,7 +317,7 @@ mod tests {
         assert!(fits(quota, used, Usage::parts(60)) && !fits(quota, used, Usage::parts(61)));
         assert!(!fits(quota, used, Usage::object(0)));
         let over = Usage { objects: 5, bytes: 500 };
-        assert!(fits(quota, over, Usage::default()), "what is replaced by no more");
+        assert!(fits(quota, over, Usage::default()), "a replacement that adds nothing fits");
         let text = |scope, extra| match exceeded(&bucket, &scope, quota, used, extra) {
             AccessError::QuotaExceeded(text) => text,
             other => panic!("{other}"),

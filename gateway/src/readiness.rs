@@ -139,7 +139,7 @@ mod tests {
         assert_eq!(
             can_read(&map, &HealthView::all_connected(9)),
             Ok(()),
-            "what moves may still be where it was"
+            "a moving shard may still be at its source"
         );
     }
 }

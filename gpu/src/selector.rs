@@ -257,8 +257,14 @@ mod tests {
         let prefer = |bytes, loaded| costs.prefer_device(Operation::Encode, bytes, true, loaded);
         assert_eq!([4095, 4096, 65535, 65536].map(|bytes| prefer(bytes, true)), [false, false, false, true]);
         assert_eq!([65536, (1 << 20) - 64, 1 << 20].map(|bytes| prefer(bytes, false)), [false, false, true]);
-        assert!(!costs.prefer_device(Operation::Encode, 1 << 20, false, true), "not measured there");
-        assert!(!costs.prefer_device(Operation::Rebuild, 1 << 20, true, true), "not measured for that");
+        assert!(
+            !costs.prefer_device(Operation::Encode, 1 << 20, false, true),
+            "not measured for this kind of memory"
+        );
+        assert!(
+            !costs.prefer_device(Operation::Rebuild, 1 << 20, true, true),
+            "not measured for this operation"
+        );
         assert_eq!(
             (costs.encodes_from(true, true), costs.encodes_from(true, false)),
             (Some(65536), Some(1 << 20))

@@ -89,7 +89,7 @@ async fn old_data_keys_unwrap_after_rotation() {
     let (key, before) = keys.generate(&EncryptionRequest::S3).await.unwrap();
     change(&*keys.store, |ring| ring.rotate(&keys.masters, DEFAULT_KEY, 2)).await.unwrap();
     let (_, after) = keys.generate(&EncryptionRequest::S3).await.unwrap();
-    assert_ne!(before.data_key[1..5], after.data_key[1..5], "the newest wraps");
+    assert_ne!(before.data_key[1..5], after.data_key[1..5], "the newest version should wrap");
     assert_eq!(keys.unwrap_key(&before).await.unwrap(), *key.bytes());
 }
 
@@ -116,7 +116,7 @@ async fn disabled_pending_and_deleted_keys_are_rejected() {
     assert_eq!(
         keys.unwrap_key(&encryption).await,
         Err(no_such_key),
-        "another one of the same id opens nothing of it"
+        "a recreated key must not unwrap old data keys"
     );
 }
 
@@ -174,7 +174,11 @@ async fn key_material_newer_than_cache_is_fetched() {
     let config = Config::default();
     let unknown = KeyError::NoSuchKey(DEFAULT_KEY.to_owned());
     assert_eq!(without_any.check_cached(&config, &encryption), Err(unknown));
-    assert_eq!(without_any.check(&config, &encryption).await, Ok(()), "and no master key is needed");
+    assert_eq!(
+        without_any.check(&config, &encryption).await,
+        Ok(()),
+        "the check should not need a master key"
+    );
 }
 
 #[tokio::test]
@@ -194,7 +198,7 @@ async fn master_key_rotates_during_rolling_restart() {
     }
     assert!(
         changing.ring().await.reseal(&changing.masters, new_master).unwrap().is_empty(),
-        "nothing is left to do"
+        "a second reseal should change nothing"
     );
     assert!(old.ring().await.reseal(&old.masters, old.masters.iter().next().unwrap()).is_err());
 }

@@ -192,16 +192,28 @@ mod tests {
     async fn backups_are_removed_only_for_trusted_metadata() {
         let dir = tempfile::tempdir().unwrap();
         let (target, mut backups) = (target(FaultyDisk::new(dir.path())).await, backups());
-        assert_eq!(remove_obsolete(&target, &backups, 1, None).await, 0, "it never met any");
+        assert_eq!(
+            remove_obsolete(&target, &backups, 1, None).await,
+            0,
+            "the target knows no metadata incarnation"
+        );
         target.save_incarnation(&MetadataIncarnation { mark: 2, applied: BTreeMap::new() }).unwrap();
-        assert_eq!(remove_obsolete(&target, &backups, 1, None).await, 0, "it knows another");
+        assert_eq!(
+            remove_obsolete(&target, &backups, 1, None).await,
+            0,
+            "the target knows a different incarnation"
+        );
         assert_eq!(
             remove_obsolete(&target, &backups, 1, Some(3)).await,
             1,
-            "what a restored one began is its own"
+            "backups started after the restore are removed"
         );
         backups.full.last_started = 3;
-        assert_eq!(remove_obsolete(&target, &backups, 2, Some(3)).await, 1, "a full one is under way");
+        assert_eq!(
+            remove_obsolete(&target, &backups, 2, Some(3)).await,
+            1,
+            "a full backup in progress is kept"
+        );
         backups.full.last_started = 6;
         assert_eq!(remove_obsolete(&target, &backups, 2, Some(3)).await, 1);
         assert_eq!(remove_obsolete(&target, &backups, 2, Some(3)).await, 0);

@@ -247,7 +247,7 @@ mod tests {
         let from_seven =
             |count: u32| (7..7 + count).map(GroupId).map(StripeSelector::Group).collect::<Vec<_>>();
         assert_eq!(groups_at(&from_seven(256)).await, (7..40).collect::<Vec<_>>());
-        assert_eq!(groups_at(&from_seven(257)).await, (0..40).collect::<Vec<_>>(), "by a walk over all");
+        assert_eq!(groups_at(&from_seven(257)).await, (0..40).collect::<Vec<_>>(), "expected a full scan");
         server.shutdown().await;
     }
 
@@ -255,7 +255,7 @@ mod tests {
     fn wiped_node_of_small_cluster_uses_full_scan() {
         let groups = |count| (0..count).map(GroupId).map(StripeSelector::Group).collect::<Vec<_>>();
         assert!(prefers_full_scan(&groups(1433), 2048), "20 nodes with ten disks each");
-        assert!(!prefers_full_scan(&groups(143), 2048), "one disk of them");
+        assert!(!prefers_full_scan(&groups(143), 2048), "a single disk of that cluster");
         assert!(!prefers_full_scan(&groups(573), 8192), "200 nodes");
         let index = ShardIndex::new(3).unwrap();
         let shard_override: Vec<StripeSelector> =

@@ -166,7 +166,7 @@ mod tests {
         #[test]
         fn what_is_said_to_have_room_has_it(free in prop::collection::vec(200u64..2000, 1..30)) {
             let (told, stored) = (free_capacity(&free).shard_bytes / TOTAL_SHARDS as u64, simulate_fill(&free));
-            prop_assert!(told.abs_diff(stored) <= 20 + stored / 50, "{} told, {} stored", told, stored);
+            prop_assert!(told.abs_diff(stored) <= 20 + stored / 50, "{} stripes estimated, {} stored", told, stored);
         }
     }
 }

@@ -214,10 +214,14 @@ mod tests {
         assert_eq!(holders(&map, &stripe(vec![Override { index: two, target: TargetId(7) }])), [7]);
         assert_eq!(holders(&map, &StripeRow { group: GroupId(99), ..stripe(Vec::new()) }), [0u32; 0]);
         map.targets.get_mut(&TargetId(14)).unwrap().state = TargetState::Poisoned;
-        assert_eq!(holders(&map, &stripe(Vec::new())), [2, 9, 14], "a lost target is asked last");
+        assert_eq!(holders(&map, &stripe(Vec::new())), [2, 9, 14], "a lost target is tried last");
         map.targets.get_mut(&TargetId(2)).unwrap().state = TargetState::Poisoned;
         map.groups[0].slots[2].sources.clear();
-        assert_eq!(holders(&map, &stripe(Vec::new())), [2], "nothing could take its slots");
+        assert_eq!(
+            holders(&map, &stripe(Vec::new())),
+            [2],
+            "a lost target that still has the slot is returned"
+        );
     }
 
     #[test]
@@ -232,7 +236,7 @@ mod tests {
         map.nodes.get_mut(&NodeId(9)).unwrap().state = NodeState::Down;
         assert_eq!((holder(&map, &[14]), holder(&map, &[14, 9])), (Some(14), None));
         map.nodes.get_mut(&NodeId(2)).unwrap().state = NodeState::Down;
-        assert_eq!(holder(&map, &[14]), None, "what was written since is there alone");
+        assert_eq!(holder(&map, &[14]), None, "shards written since the move are only on the target");
     }
 
     #[test]
@@ -247,7 +251,7 @@ mod tests {
         map.nodes.get_mut(&NodeId(13)).unwrap().state = NodeState::Up;
         map.targets.get_mut(&TargetId(4)).unwrap().state = TargetState::Poisoned;
         assert_eq!(map.groups_at_full_width(), 0);
-        assert!(!map.is_usable(TargetId(99)), "a target that the map does not know");
+        assert!(!map.is_usable(TargetId(99)), "an unknown target is unusable");
     }
 
     #[test]

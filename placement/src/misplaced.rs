@@ -157,13 +157,13 @@ mod tests {
                 let mut misplaced = row.overrides.iter_mut();
                 misplaced
                     .find(|misplaced| misplaced.index == *index)
-                    .expect("only what is away goes")
+                    .expect("only misplaced shards may move")
                     .target = *to;
             }
             (moves.len(), map.redundancy(&row).survives)
         };
-        assert_eq!(spread(&map, &|target| target.0 > 11), (0, Some(0)), "nobody else has room");
-        assert_eq!(spread(&map, &|_| true), (0, Some(0)), "they go home");
+        assert_eq!(spread(&map, &|target| target.0 > 11), (0, Some(0)), "no other target has space");
+        assert_eq!(spread(&map, &|_| true), (0, Some(0)), "the shards can return home instead");
         add(&mut map, 15..=18);
         let (moves, survives) = spread(&map, &|target| target.0 > 11);
         assert!(moves < 14 && survives == Some(2), "{moves} {survives:?}");
@@ -184,13 +184,13 @@ mod tests {
         let spread = |map: &ClusterMap| map.respread_misplaced(&row, |target| target != home);
         assert_eq!(spread(&map), []);
         map.nodes.get_mut(&NodeId(15)).unwrap().state = NodeState::Down;
-        assert_eq!(spread(&map), [], "it is expected back");
+        assert_eq!(spread(&map), [], "a node that is only down is expected back");
         for state in [TargetState::Poisoned, TargetState::Out] {
             map.nodes.get_mut(&NodeId(15)).unwrap().state = NodeState::Up;
             map.targets.get_mut(&TargetId(15)).unwrap().state = state;
             let moves = spread(&map);
             assert!(matches!(moves[..], [(moved, TargetId(16 | 17))] if moved == index), "{moves:?}");
-            assert_eq!(map.respread_misplaced(&row, |_| true), [], "it goes home");
+            assert_eq!(map.respread_misplaced(&row, |_| true), [], "the shard can return home instead");
             // Also where only a node has room that holds others of its shards.
             assert_eq!(
                 map.respread_misplaced(&row, |target| target == TargetId(16)),
@@ -255,10 +255,13 @@ mod tests {
                     (map.redundancy(&row).survives, whole.redundancy(&row).survives),
                     (Some(1), Some(0))
                 );
-                assert!(!map.move_reduces_tolerance(&home, moving, |_| true), "it is at home");
-                assert!(!map.move_reduces_tolerance(&row, moving, |_| false), "its home is full");
+                assert!(!map.move_reduces_tolerance(&home, moving, |_| true), "no shard is misplaced");
+                assert!(
+                    !map.move_reduces_tolerance(&row, moving, |_| false),
+                    "the misplaced shard's home is full"
+                );
             }
         }
-        assert!(narrowed > 0, "four nodes are few");
+        assert!(narrowed > 0, "expected some reduced tolerance with only four nodes");
     }
 }

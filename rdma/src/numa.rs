@@ -113,7 +113,7 @@ mod tests {
         );
         let near_the_second = bound_to(&[3]);
         assert_eq!([Some(0), Some(1)].map(|device_node| near_the_second.distance_to(device_node)), [21, 10]);
-        assert_eq!(near_the_second.current(), None, "there is nothing to choose");
+        assert_eq!(near_the_second.current(), None, "a single node offers no choice");
     }
 
     #[test]

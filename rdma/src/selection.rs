@@ -301,7 +301,10 @@ mod tests {
         let Err(reason) = Provider::Verbs.available() else { return };
         let error = endpoints("verbs", &["127.0.0.1:7001"]).unwrap_err().to_string();
         assert!(error.starts_with("fabric = verbs: ") && error.contains(&reason.to_string()), "{error}");
-        assert!(endpoints("auto", &["verbs:127.0.0.1:7001"]).is_err(), "an endpoint that was named");
+        assert!(
+            endpoints("auto", &["verbs:127.0.0.1:7001"]).is_err(),
+            "an explicit endpoint must not be skipped"
+        );
         assert_eq!(endpoints("auto", &["127.0.0.1:7001"]).unwrap(), ["tcp:127.0.0.1:7001"]);
     }
 }

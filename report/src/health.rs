@@ -142,6 +142,9 @@ mod tests {
             effective_map(&status).accepts_shards(TargetId(1))
                 && !effective_map(&status).accepts_shards(TargetId(4))
         );
-        assert!(silent_nodes(&status, Duration::from_secs(1), true).is_empty(), "it has told of its disks");
+        assert!(
+            silent_nodes(&status, Duration::from_secs(1), true).is_empty(),
+            "the node has reported its disks"
+        );
     }
 }

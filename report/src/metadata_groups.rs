@@ -100,7 +100,7 @@ mod tests {
             groups(&status).map(describe).collect::<Vec<_>>()
         };
         assert_eq!(shown(&[(1, 2, 7), (2, 2, 7), (3, 3, 6)]), ["meta-2 7"]);
-        assert_eq!(shown(&[(1, 2, 7), (3, 2, 7)]), ["NONE 7"], "the leader does not answer");
+        assert_eq!(shown(&[(1, 2, 7), (3, 2, 7)]), ["NONE 7"], "the leader is unreachable");
     }
 
     #[test]

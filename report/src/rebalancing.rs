@@ -128,6 +128,6 @@ mod tests {
         left.rebalancing.pace = RebalanceRate { slots: Some(0), bytes_per_second: None };
         assert!(left.to_text().contains("PAUSED"));
         left.waiting = 0;
-        assert!(left.to_text().ends_with("about 5 min left"), "what is on its way arrives");
+        assert!(left.to_text().ends_with("about 5 min left"), "moves in progress continue while paused");
     }
 }

@@ -78,8 +78,12 @@ mod tests {
         };
         assert_eq!(left(&[]), Some(0));
         assert_eq!(left(&[node(100, 1000), node(100, 500), node(0, 0)]), Some(200));
-        assert_eq!(left(&[node(100, 1000), node(300, 0)]), Some(300), "one that rests for a moment");
-        assert_eq!(left(&[node(100, 0)]), None, "nobody rebuilds anything");
+        assert_eq!(
+            left(&[node(100, 1000), node(300, 0)]),
+            Some(300),
+            "an idle node is assumed to have the average rate"
+        );
+        assert_eq!(left(&[node(100, 0)]), None, "no node is rebuilding");
         let none_rebuilt = RepairProgress { shards_rebuilt: 0, bytes_rebuilt: 0, ..node(100, 1000) };
         assert_eq!(left(&[none_rebuilt]), None);
     }

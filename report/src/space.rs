@@ -211,7 +211,7 @@ mod tests {
         assert_eq!(
             (empty.all >> 20, empty.at_full_width),
             (6300, empty.all),
-            "ten shards on 640 MiB each, nearly"
+            "nearly 640 MiB for each of the ten data shards"
         );
         let full = status(&map, [635; 14]);
         assert_eq!(object_bytes_left(&full), ObjectSpace { all: 0, at_full_width: 0 });

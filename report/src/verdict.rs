@@ -375,7 +375,11 @@ mod tests {
         let map = Arc::make_mut(&mut status.map);
         map.targets.get_mut(&TargetId(1)).unwrap().state = TargetState::Poisoned;
         map.groups = plan(map, 4);
-        assert_eq!(rated(status.clone()).0, State::Warning, "even if its node still calls it healthy");
+        assert_eq!(
+            rated(status.clone()).0,
+            State::Warning,
+            "a poisoned disk counts even if its node reports it as healthy"
+        );
         first_disk(&mut status).healthy = false;
         let in_dir = |dir: &str| {
             let reason =

@@ -53,7 +53,7 @@ mod tests {
         let times = (0..3_600u64).map(|i| start + Duration::from_millis(50 * i));
         let suppressed: Vec<u64> = times.filter_map(|now| limiter.admit("wrong key", now)).collect();
         assert_eq!(suppressed, [0, 1_199, 1_199]);
-        assert_eq!(limiter.admit("another", start), Some(0), "each line by itself");
+        assert_eq!(limiter.admit("another", start), Some(0), "lines are limited independently");
     }
 
     #[test]
@@ -62,6 +62,6 @@ mod tests {
         let logged = (0..10_000).filter(|line| limiter.admit(&format!("{line}"), start).is_some()).count();
         assert_eq!(logged, TRACKED_LINES_MAX + 1);
         assert_eq!(limiter.admit("0", start + REPEAT_INTERVAL), Some(0));
-        assert_eq!(limiter.admit("new", start + REPEAT_INTERVAL), Some(0), "old ones are forgotten");
+        assert_eq!(limiter.admit("new", start + REPEAT_INTERVAL), Some(0), "old lines are evicted");
     }
 }

@@ -229,7 +229,10 @@ mod tests {
             (&governed, None, true, true),
         ] {
             assert_eq!(current.can_change_retention(new, 5, bypass), allowed, "{current:?} {new:?} {bypass}");
-            assert!(current.can_change_retention(new, 10, false), "it is over");
+            assert!(
+                current.can_change_retention(new, 10, false),
+                "an expired retention may always be changed"
+            );
         }
     }
 }

@@ -188,7 +188,7 @@ fn crates() -> BTreeMap<String, Modules> {
 #[test]
 fn no_import_cycles() {
     let crates = crates();
-    assert!(crates.contains_key("gateway"), "the sources were found");
+    assert!(crates.contains_key("gateway"), "no sources were found");
     let cycles = crates.iter().flat_map(|(dir, modules)| {
         modules.cycles().into_iter().map(move |reason| format!("{dir}/src: {reason}"))
     });
@@ -207,9 +207,9 @@ fn cycles_are_detected_in_every_import_form() {
     assert_eq!(cycles(&[("a.rs", "use crate::b::B;"), ("b.rs", "fn f() { super::a::g() }")]), 2);
     assert_eq!(cycles(&[("a.rs", "use crate::{c, b::{self, B}};"), ("b.rs", "use crate::a::A as It;")]), 2);
     let exported = [("lib.rs", "pub use b::B;"), ("a.rs", "use crate::B;"), ("b.rs", "use crate::a::A;")];
-    assert_eq!(cycles(&exported), 2, "through what the parent passes on");
+    assert_eq!(cycles(&exported), 2, "a cycle through a re-export of the parent");
     let below = [("a/mod.rs", "mod c;"), ("a/c.rs", "use crate::b::B;"), ("b.rs", "use crate::a::c::C;")];
-    assert_eq!(cycles(&below), 2, "a module stands for what is below it");
+    assert_eq!(cycles(&below), 2, "a module includes its descendants");
     assert_eq!(
         cycles(&[("a/mod.rs", "use c::C;"), ("a/c.rs", "use super::A;")]),
         0,

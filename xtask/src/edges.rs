@@ -133,9 +133,9 @@ fn declared_edges() -> Vec<Edge> {
 #[test]
 fn workspace_has_only_allowed_dependencies() {
     let edges = declared_edges();
-    assert!(edges.iter().any(|edge| edge.from == "node" && edge.to == "types"), "the edges were read");
+    assert!(edges.iter().any(|edge| edge.from == "node" && edge.to == "types"), "no dependencies were read");
     let found = violations(&edges);
-    assert!(found.is_empty(), "edges that docs/ARCHITECTURE.md rules out:\n  {}", found.join("\n  "));
+    assert!(found.is_empty(), "dependencies forbidden by docs/ARCHITECTURE.md:\n  {}", found.join("\n  "));
 }
 
 #[test]
@@ -170,7 +170,7 @@ fn allowed_dependencies_are_acyclic() {
     for (position, (name, allowed)) in ALLOWED_DEPENDENCIES.iter().enumerate() {
         for known in allowed.split_whitespace() {
             let above = ALLOWED_DEPENDENCIES.iter().take(position).any(|(earlier, _)| *earlier == known);
-            assert!(above, "{name} may know {known}, which does not stand above it");
+            assert!(above, "{name} may depend on {known}, which is not listed before it");
         }
     }
 }

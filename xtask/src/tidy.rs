@@ -109,7 +109,7 @@ fn every_fuzz_target_has_program_corpus_and_replay_test() {
         .skip(1)
         .filter_map(|tail| tail.trim_start().strip_prefix('"')?.split('"').next());
     let replayed: BTreeSet<String> = calls.map(str::to_owned).collect();
-    assert!(programs.contains("types_messages"), "the manifest was read");
+    assert!(programs.contains("types_messages"), "no fuzz targets were read from the manifest");
     assert_eq!(programs, stems("fuzz/fuzz_targets"));
     assert_eq!(programs, stems("fuzz/corpus"));
     assert_eq!(programs, replayed);
@@ -118,7 +118,7 @@ fn every_fuzz_target_has_program_corpus_and_replay_test() {
 #[test]
 fn every_file_follows_the_lint_rules() {
     let files = files("rs");
-    assert!(files.iter().any(|(path, _)| path == "types/src/ids.rs"), "the files were found");
+    assert!(files.iter().any(|(path, _)| path == "types/src/ids.rs"), "no source files were found");
     let found: Vec<String> = files.iter().flat_map(|(path, text)| problems(path, text)).collect();
     assert!(found.is_empty(), "\n  {}", found.join("\n  "));
 }

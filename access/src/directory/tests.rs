@@ -162,7 +162,10 @@ fn unparsable_policy_denies() {
     store.documents.insert("user/ann".into(), later);
     assert!(!store.may_read("A"));
     store.documents.insert("user/ann".into(), "{".into());
-    assert!(store.directory().identity_for_key("A").is_none(), "it is not taken for a user who owns buckets");
+    assert!(
+        store.directory().identity_for_key("A").is_none(),
+        "the key must not be treated as an implicit user"
+    );
     assert!(store.directory().identity_for_key("B").is_some());
     store.documents.insert("user/ann".into(), document.replace(r#""attached":[]"#, r#""attached":["gone"]"#));
     assert!(!store.may_read("A"));
@@ -243,7 +246,7 @@ fn deleting_role_ends_its_sessions() {
     create(&mut store);
     assert!(
         store.directory().identity_for_session(&session(&[])).is_none(),
-        "one that was made again is another"
+        "a recreated role must not revive old sessions"
     );
 }
 

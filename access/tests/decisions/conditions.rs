@@ -322,11 +322,11 @@ fn holds(effect: &str, condition: &str, keys: &[(&str, &str)]) -> bool {
 #[test]
 fn operators_hold_as_documented() {
     for (heading, condition, keys, expected) in OPERATORS.iter().chain(SETS) {
-        assert_eq!(holds("Allow", condition, keys), *expected, "{heading}: {condition} of {keys:?}");
+        assert_eq!(holds("Allow", condition, keys), *expected, "{heading}: {condition} with {keys:?}");
         assert_eq!(
             holds("Deny", condition, keys),
             *expected,
-            "{heading}: {condition} of {keys:?}, in a Deny"
+            "{heading}: {condition} with {keys:?}, in a Deny"
         );
     }
 }
@@ -455,6 +455,6 @@ fn principal_keys_come_only_from_the_principal() {
     assert!(!holds(&session(), r#"{"aws:username": "mallory"}"#), "not present");
     assert!(
         holds(&session(), r#"{"aws:PrincipalArn": "arn:aws:iam::000000000000:role/reader"}"#),
-        "the role's, not the session's"
+        "aws:PrincipalArn must be the role's ARN, not the session's"
     );
 }

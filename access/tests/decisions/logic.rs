@@ -72,7 +72,10 @@ fn boundaries_and_session_policies_restrict_access() {
             scenario.session
         );
     }
-    assert!(!Scenario { session: &[PUT], ..none }.can_get(&root()), "what root gave away is limited too");
+    assert!(
+        !Scenario { session: &[PUT], ..none }.can_get(&root()),
+        "session policies must also limit root's sessions"
+    );
     assert!(Scenario { session: &[GET], ..none }.can_get(&root()));
 }
 
@@ -150,7 +153,10 @@ fn not_principal_denies_everyone_else() {
     assert!(is_allowed(role, &session()) && !is_allowed(role, &user("bob")));
     let alone = r#"["arn:aws:iam::000000000000:role/reader", "arn:aws:iam::000000000000:root"]"#;
     assert!(!is_allowed(alone, &session()), "a session has to be named itself");
-    assert!(is_allowed(r#""000000000000""#, &user("bob")), "an account alone is all that are in it");
+    assert!(
+        is_allowed(r#""000000000000""#, &user("bob")),
+        "naming only the account must exempt all its principals"
+    );
     assert!(!is_allowed(r#""111122223333""#, &user("bob")));
 }
 
@@ -189,7 +195,7 @@ fn only_trust_policy_allows_assuming_a_role() {
     let account = trust(r#"{"AWS": "000000000000"}"#);
     assert!(
         is_allowed(assume, &account, &alice) && !is_allowed("", &account, &alice),
-        "an account delegates"
+        "naming the account must delegate to identity policies"
     );
     let provider = "arn:aws:iam::000000000000:oidc-provider/id.example.com/realm";
     let token = Principal::federated(provider, "system:serviceaccount:jobs:train");

@@ -218,7 +218,7 @@ mod tests {
         assert_eq!(for_operation("GetObjectRetention", true), Some(&["s3:GetObjectRetention"][..]));
         assert_eq!(for_operation("DeleteObject", true), Some(&["s3:DeleteObjectVersion"][..]));
         assert_eq!(for_operation("SelectObjectContent", false), None);
-        assert_eq!(for_operation("DeleteObjects", false), None, "each of its keys is asked for apart");
+        assert_eq!(for_operation("DeleteObjects", false), None, "each key is authorized separately");
     }
 
     #[test]

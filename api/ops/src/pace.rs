@@ -177,7 +177,7 @@ mod tests {
             assert!(fast.wait(tokio::time::sleep(MOMENT)).await.is_some());
             fast.received(1 << 20);
             waits += 1;
-            assert!(waits < 100, "the trickle was not noticed");
+            assert!(waits < 100, "the slow client was not detected");
         }
         assert!(waits >= 2);
     }
@@ -236,7 +236,7 @@ mod tests {
         while guard.wait(tokio::time::sleep(MOMENT)).await.is_some() {
             guard.received(1);
             waits += 1;
-            assert!(waits < 100, "the trickle was not noticed");
+            assert!(waits < 100, "the slow client was not detected");
         }
     }
 

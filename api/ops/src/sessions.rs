@@ -294,7 +294,7 @@ mod tests {
         assert!(is_valid("leaked"));
         assert!(!is_valid("renewed"));
         config.users.remove("alice");
-        assert!(!super::is_valid(&config, &session, &secret), "it was removed");
+        assert!(!super::is_valid(&config, &session, &secret), "the user was removed");
     }
 
     #[test]

@@ -317,7 +317,7 @@ mod tests {
             ("copy", copy.into_bytes()),
         ];
         replay("gateway_request", request, &seeds);
-        assert!(request(b"GET /data/k\nhost: a\n"), "whether everybody may is for the bucket to say");
+        assert!(request(b"GET /data/k\nhost: a\n"), "anonymous reads are admitted, and authorised later");
         for unsigned in
             ["DELETE /data\nhost: a\n", "PUT /data/k?acl\nhost: a\n", "POST /data/k?uploads\nhost: a\n"]
         {

@@ -208,7 +208,7 @@ mod tests {
         assert!((0.99..1.01).contains(&busiest.transferred) && busiest.nodes == 13, "{busiest:?}");
         let hours = size(&[]).hours(14);
         assert!(hours.total() < 12.0 && hours.total() == hours.storing, "{hours:?}");
-        assert!(size(&["--link", "1.1GiB"]).hours(14).total() < 12.0, "also where links carry 10 Gbit/s");
+        assert!(size(&["--link", "1.1GiB"]).hours(14).total() < 12.0, "also with 10 Gbit/s links");
     }
 
     #[test]

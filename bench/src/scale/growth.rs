@@ -196,8 +196,11 @@ mod tests {
         assert!(row(Growth::Proportional, [1.0, 25.0, 300.0]).is_within_limit(), "caches");
         assert!(row(Growth::Constant, [1.0, 2.5, 3.0]).is_within_limit(), "caches");
         assert!(!row(Growth::Fixed, [1000.0, 1001.0, 2000.0]).is_within_limit());
-        assert!(!row(Growth::Proportional, [1.0, 2.0, 100.0]).is_within_limit(), "each step counts");
-        assert!(!row(Growth::Fixed, [1.0, f64::NAN, 1.0]).is_within_limit(), "what was not measured");
+        assert!(!row(Growth::Proportional, [1.0, 2.0, 100.0]).is_within_limit(), "each step is checked");
+        assert!(
+            !row(Growth::Fixed, [1.0, f64::NAN, 1.0]).is_within_limit(),
+            "a missing value is a violation"
+        );
     }
 
     #[test]
@@ -208,7 +211,7 @@ mod tests {
             !noisy_row([0.0001, 0.01, 0.4]).is_within_limit()
                 && !noisy_row([0.0001, 0.4, 0.4]).is_within_limit()
         );
-        assert!(!noisy_row([0.0001, f64::NAN, 0.1]).is_within_limit(), "what was not measured");
+        assert!(!noisy_row([0.0001, f64::NAN, 0.1]).is_within_limit(), "a missing value is a violation");
     }
 
     #[test]

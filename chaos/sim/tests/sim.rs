@@ -21,8 +21,8 @@ fn same_seed_gives_identical_trace() {
         assert!(passed, "{text}");
     }
     let [one, other] = traces.map(|path| std::fs::read(path).expect("the steps"));
-    assert!(one.len() > 100_000, "{} bytes are no run", one.len());
-    assert!(one == other, "the steps differ");
+    assert!(one.len() > 100_000, "the trace is too short: {} bytes", one.len());
+    assert!(one == other, "the traces differ");
 }
 
 /// All machines at once: what fewer than 14 nodes, or no majority of the metadata replicas, had made durable is gone for good.

@@ -72,7 +72,7 @@ fn assert_accepted(history: &[Record]) {
 #[track_caller]
 fn assert_caught(history: &[Record], message: &str) {
     let found = violations(history);
-    assert!(found.len() == 1 && found[0].contains(message), "{found:?}, not {message:?}");
+    assert!(found.len() == 1 && found[0].contains(message), "got {found:?}, expected {message:?}");
 }
 
 #[test]
@@ -642,5 +642,9 @@ fn health_that_is_ok_while_all_writes_fail_is_a_violation() {
         happened: true,
     };
     assert_eq!(count(&ok, &failures(15), &[fault(Kind::KillGateway, "test")]), 0, "the gateway was dead");
-    assert_eq!(count(&ok, &failures(15), &[fault(Kind::KillMany, "node-01")]), 1, "dead nodes are no excuse");
+    assert_eq!(
+        count(&ok, &failures(15), &[fault(Kind::KillMany, "node-01")]),
+        1,
+        "dead nodes do not excuse the failures"
+    );
 }

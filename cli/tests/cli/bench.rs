@@ -62,7 +62,7 @@ fn rdma_bench_compares_with_http() {
                 assert_eq!(copy_us.is_some_and(|us| us > 0.0), operation == "PUT", "{row}");
                 assert!(
                     copy_us.is_some() || breakdown["copy_us"].is_null(),
-                    "not counted, not nothing: {row}"
+                    "an unmeasured copy time must be null, not zero: {row}"
                 );
             }
         }
@@ -143,7 +143,7 @@ fn training_bench_runs_over_http_and_shm_and_reuses_data() {
         assert!(shards["bytes"].as_u64() > images["bytes"].as_u64(), "tar's headers are read, too");
         assert!(images["gpu_idle_percent"].as_f64().is_some_and(|idle| (0.0..=100.0).contains(&idle)));
         for load in ["save", "resume"] {
-            assert_eq!(row(load)["operations"], 6, "of two ranks, three parts each");
+            assert_eq!(row(load)["operations"], 6, "two ranks with three parts each");
             assert_eq!(row(load)["bytes"], 24 << 20);
         }
         let tenants = row("tenants")["tenants"].as_array().expect("tenants");

@@ -34,7 +34,7 @@ fn open_to_others(dir: &Path) -> String {
 
 #[test]
 fn exit_status_reports_error_when_log_is_unwritable() {
-    let full = std::fs::File::options().write(true).open("/dev/full").expect("it is always full");
+    let full = std::fs::File::options().write(true).open("/dev/full").expect("open /dev/full");
     let ended = Command::new(program()).args(["meta", "--config", "/nowhere"]).stderr(full).status();
     assert_eq!(ended.expect("it runs").code(), Some(1));
 }
@@ -62,7 +62,7 @@ fn data_survives_restart() {
     let replica = up.dir.join("meta-1");
     up.stop();
     // As earlier versions left it.
-    std::fs::set_permissions(&replica, Permissions::from_mode(0o755)).expect("it is ours");
+    std::fs::set_permissions(&replica, Permissions::from_mode(0o755)).expect("set permissions");
     // Whoever starts it was given the keys before the secret one was rotated.
     let older = [("TENFOUR_ACCESS_KEY", &*keys.access_key), ("TENFOUR_SECRET_KEY", "an-older-secret")];
     let up = TestCluster::try_start(&temp_dir, 1, &[], &older).expect("it starts");
@@ -147,7 +147,7 @@ fn unmodified_s3_clients() {
         .arg(libraries)
         .args([endpoint, &keys.access_key, &keys.secret_key, "work"])
         .output()
-        .expect("the libraries of training jobs");
+        .expect("run the training libraries' checks");
     succeeded(&checked);
     s3(&["cp", "large", "s3://work/large"]);
     s3(&["cp", "s3://work/large", "back"]);
@@ -229,7 +229,7 @@ fn a_second_cluster_in_the_same_dir_or_on_the_same_port_is_rejected() {
     let temp_dir = TestDirectory::new();
     let up = TestCluster::start(&temp_dir, 1, &["--nodes", "3"]);
     let Err(rejected) = TestCluster::try_start(&temp_dir, 1, &[], &[]) else {
-        panic!("two clusters in one folder")
+        panic!("a second cluster started in the same directory")
     };
     assert!(rejected.contains("is already running in"), "{rejected}");
     let port = up.endpoints[0].trim_start_matches("http://");
@@ -256,7 +256,7 @@ fn a_second_cluster_in_the_same_dir_or_on_the_same_port_is_rejected() {
     assert!(!output.status.success() && output_text.contains("3 nodes"), "{output_text}");
     let others = [("TENFOUR_ACCESS_KEY", "another"), ("TENFOUR_SECRET_KEY", "another-secret")];
     let Err(rejected) = TestCluster::try_start(&temp_dir, 1, &[], &others) else {
-        panic!("another root user")
+        panic!("the cluster started with another root user")
     };
     assert!(rejected.contains("root access key differs"), "{rejected}");
 }
@@ -292,7 +292,10 @@ fn objects_deleted_during_verify_are_not_reported_as_damage() {
         client.delete("deleted").await?;
         let started = Instant::now();
         while gateway.verify(&rows).await.iter().all(|whole| *whole == 14) {
-            assert!(started.elapsed() < Duration::from_secs(120), "its shards are not collected");
+            assert!(
+                started.elapsed() < Duration::from_secs(120),
+                "the deleted object's shards were not collected"
+            );
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
         assert_eq!(widths(gateway, &rows).await?, WidthSummary { stripes: 1, full: 1, min_intact: 14 });
@@ -310,7 +313,7 @@ fn interrupted_command_releases_its_lease() {
         signal(&[std::process::id()], "-INT");
         std::future::pending::<anyhow::Result<()>>().await
     });
-    assert_eq!(block_on(interrupted).expect_err("it never ends").to_string(), "interrupted");
+    assert_eq!(block_on(interrupted).expect_err("the work never completes").to_string(), "interrupted");
     let status = Command::new(program()).args(["status", "--json", "--data"]).arg(&up.dir).output();
     let status: serde_json::Value =
         serde_json::from_slice(&status.expect("the status").stdout).expect("JSON");
@@ -365,7 +368,11 @@ fn exporter_reports_cluster_state() {
     }
     assert!(http_get(&address, "/").starts_with("HTTP/1.1 404"));
     up.stop();
-    assert_eq!(value("tenfour_metadata_answers"), Some(0.0), "it goes on without the cluster");
+    assert_eq!(
+        value("tenfour_metadata_answers"),
+        Some(0.0),
+        "the exporter keeps running without the cluster"
+    );
     signal(&[exporter.id()], "-TERM");
     assert!(exporter.wait().expect("it ends").success());
 }
@@ -382,7 +389,7 @@ fn check(nodes: &str, cluster_args: &[&str]) -> (Option<i32>, String) {
 fn check_exit_status_reflects_tolerance() {
     let temp_dir = TestDirectory::new();
     let up = TestCluster::start(&temp_dir, 1, &["--nodes", "7"]);
-    let dir = up.dir.to_str().expect("a plain name").to_owned();
+    let dir = up.dir.to_str().expect("a UTF-8 path").to_owned();
     let started = Instant::now();
     let wait_for = |nodes, code, text: &str| {
         // A busy machine may be late once.
@@ -398,7 +405,7 @@ fn check_exit_status_reflects_tolerance() {
     let text = std::fs::read_to_string(config).expect("its configuration");
     std::fs::write(&fast_config, text.replace("timeout_scale = 1.0", "timeout_scale = 0.1"))
         .expect("written");
-    let (code, output_text) = check("0", &["--config", fast_config.to_str().expect("a plain name")]);
+    let (code, output_text) = check("0", &["--config", fast_config.to_str().expect("a UTF-8 path")]);
     assert_eq!(code, Some(1));
     // Of a majority, or of any: a busy machine may find both limits passed.
     assert!(output_text.starts_with("FAILED: no "), "{output_text}");

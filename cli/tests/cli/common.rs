@@ -40,7 +40,7 @@ pub struct TestDirectory {
 impl TestDirectory {
     pub fn new() -> Self {
         let guard = CLUSTER_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
-        Self { _guard: guard, dir: tempfile::tempdir().expect("a temporary folder") }
+        Self { _guard: guard, dir: tempfile::tempdir().expect("a temporary directory") }
     }
     pub fn path(&self) -> &Path {
         self.dir.path()

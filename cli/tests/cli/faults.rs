@@ -133,9 +133,9 @@ fn put_is_atomic_at_every_gateway_crash_point() {
                 let response = crashing.put(key, new).await;
                 assert!(
                     response.is_err(),
-                    "{stop_at}: acknowledged by a gateway that died before it answered"
+                    "{stop_at}: the PUT was acknowledged although the gateway should have crashed first"
                 );
-                assert!(armed.died(), "{stop_at}: the gateway did not reach the point");
+                assert!(armed.died(), "{stop_at}: the gateway did not reach the failpoint");
                 let is_new = read(&client, key, old, &new)
                     .await
                     .unwrap_or_else(|what| panic!("{stop_at}: {key}: {what}"));

@@ -73,8 +73,8 @@ fn full_cluster_of_unequal_disks_survives_any_two_node_losses() {
     let temp_dir = TestDirectory::new();
     let launcher = temp_dir.path().join("launcher");
     std::fs::write(&launcher, LAUNCHER).expect("a script");
-    std::fs::set_permissions(&launcher, Permissions::from_mode(0o700)).expect("it is ours");
-    let launcher = launcher.to_str().expect("a plain name");
+    std::fs::set_permissions(&launcher, Permissions::from_mode(0o700)).expect("set permissions");
+    let launcher = launcher.to_str().expect("a UTF-8 path");
     let up = TestCluster::try_start(&temp_dir, 1, &["--cache", "0"], &[("TENFOUR_LAUNCHER", launcher)])
         .expect("it starts");
     let client = up.client(0, "brim");
@@ -103,7 +103,10 @@ fn full_cluster_of_unequal_disks_survives_any_two_node_losses() {
     let free = status["space"]["capacity_bytes"].as_u64().zip(status["space"]["used_bytes"].as_u64());
     let free = free.map(|(capacity, used)| capacity - used).expect("numbers");
     let left = status["space"]["object_bytes_left"].as_u64().expect("a number");
-    assert!(free > 100 << 20 && left < free / 3, "what is free on three large disks is no room: {status:#}");
+    assert!(
+        free > 100 << 20 && left < free / 3,
+        "free space on only three large disks is not usable capacity: {status:#}"
+    );
 
     // The large ones have the most to take along.
     for lost in [&[13][..], &[2], &[12, 14], &[6, 13]] {

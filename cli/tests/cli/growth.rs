@@ -81,8 +81,8 @@ async fn load(client: &S3, stop: &AtomicBool, done: &AtomicU64) {
     while !stop.load(Ordering::Relaxed) {
         let key = format!("load-{}", round % 8);
         let pattern = Pattern::new(10_000 + round, 1000 + round);
-        client.put(&key, pattern).await.expect("a PUT under way");
-        client.get_compare(&key, &pattern).await.expect("a GET under way");
+        client.put(&key, pattern).await.expect("a PUT during rebalancing");
+        client.get_compare(&key, &pattern).await.expect("a GET during rebalancing");
         (round, _) = (round + 1, done.fetch_add(1, Ordering::Relaxed));
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
@@ -123,7 +123,7 @@ fn three_nodes_become_fifteen_one_is_drained_and_one_replaced_under_load() {
 
         for wait in [None, Some("--wait")] {
             let remove = ["admin", "node", "remove", "2"].into_iter().chain(wait).collect::<Vec<_>>();
-            let rejected = tenfour(&up, &remove).expect_err("it holds shards, and nobody empties it");
+            let rejected = tenfour(&up, &remove).expect_err("the node holds shards and is not draining");
             assert!(rejected.contains("tenfour admin node drain 2"), "{rejected}");
         }
         let started = Instant::now();
@@ -153,7 +153,7 @@ fn three_nodes_become_fifteen_one_is_drained_and_one_replaced_under_load() {
     eprintln!("{} PUTs and GETs meanwhile, none failed", done.load(Ordering::Relaxed));
     assert!(done.load(Ordering::Relaxed) > 20);
     block_on(compare(&client));
-    let verified = tenfour(&up, &["admin", "verify"]).expect("every shard is whole");
+    let verified = tenfour(&up, &["admin", "verify"]).expect("every shard is intact");
     eprint!("{verified}");
 }
 
@@ -192,7 +192,7 @@ fn a_metadata_replica_moves_to_another_machine() {
 
     let listen = SocketAddr::from(([127, 0, 0, 1], free_ports(1)));
     let address = format!("localhost:{}", listen.port());
-    let rejected = replica(&["replace", "1", &address]).expect_err("nobody is there");
+    let rejected = replica(&["replace", "1", &address]).expect_err("no replica is running there");
     assert!(rejected.contains("start it there first"), "{rejected}");
 
     let mut file: MetaFile = config::read(&up.dir.join("meta-2/config.toml")).expect("a replica's file");
@@ -202,7 +202,7 @@ fn a_metadata_replica_moves_to_another_machine() {
     config::write_private(&config_file, &file).expect("the new replica's file");
     let mut new = Command::new(program());
     // Its log is on a disk that is full.
-    let [stdout, stderr] = [(); 2].map(|()| File::create("/dev/full").expect("it is always there"));
+    let [stdout, stderr] = [(); 2].map(|()| File::create("/dev/full").expect("open /dev/full"));
     new.arg("meta").arg("--config").arg(&config_file).stdout(stdout).stderr(stderr);
     let _new = Process(new.spawn().expect("it starts"));
     let started = Instant::now();
@@ -218,13 +218,13 @@ fn a_metadata_replica_moves_to_another_machine() {
     signal(&up.pids_of("meta-1"), "-STOP");
     let started = Instant::now();
     loop {
-        let rejected = replica(&["remove", "2"]).expect_err("two survive no loss");
+        let rejected = replica(&["remove", "2"]).expect_err("two replicas tolerate no failure");
         if rejected.contains("--force") {
             break;
         }
         assert!(started.elapsed() < TIMEOUT, "{rejected}");
     }
-    let rejected = replica(&["replace", "2", &address]).expect_err("it votes already");
+    let rejected = replica(&["replace", "2", &address]).expect_err("it is already a voter");
     assert!(rejected.contains("give the address of a new replica"), "{rejected}");
     signal(&up.pids_of("meta-2"), "-STOP");
     block_on(async {

@@ -117,8 +117,8 @@ fn cluster_starts_despite_damaged_target_and_failing_node() {
     let launcher = temp_dir.path().join("launcher");
     let script = "#!/bin/sh\nname=$1; shift\n[ $name = node-06 ] && exit 7\nexec \"$@\"\n";
     std::fs::write(&launcher, script).expect("a script");
-    std::fs::set_permissions(&launcher, Permissions::from_mode(0o700)).expect("it is ours");
-    let launcher = launcher.to_str().expect("a plain name");
+    std::fs::set_permissions(&launcher, Permissions::from_mode(0o700)).expect("set permissions");
+    let launcher = launcher.to_str().expect("a UTF-8 path");
     let up = TestCluster::try_start(&temp_dir, 1, &[], &[("TENFOUR_LAUNCHER", launcher)]).expect("it starts");
     let log_text = std::fs::read_to_string(temp_dir.path().join("up.log")).expect("its log");
     assert!(log_text.contains("without one of its nodes: node-06"), "{log_text}");
@@ -160,7 +160,7 @@ fn out_node_idles_until_returned_to_service() {
     assert!(readmit.status().expect("the command").success());
     log_contains("was returned to service");
     wait_until(&up, "whole again", |status| is_full(status) && status["nodes"][6]["state"] == "up");
-    assert_eq!(up.node_pids(&[7]), pid, "the same process all the time");
+    assert_eq!(up.node_pids(&[7]), pid, "the process was not restarted");
     block_on(async {
         client.get_compare("meanwhile", &body).await.expect("get");
     });
@@ -394,5 +394,8 @@ fn scrub_finds_and_repairs_bit_rot_on_four_nodes() {
         verified.split_whitespace().next().and_then(|word| word.parse().ok()).expect("a number");
     // More than the scrubs found may be mended: repair of one node reads on others, and finds what is damaged there.
     let repaired = rebuilt(&status) - before;
-    assert!((21..=4 * stripes).contains(&repaired), "nothing good is rebuilt: {repaired}, {verified}");
+    assert!(
+        (21..=4 * stripes).contains(&repaired),
+        "only damaged shards are rebuilt: {repaired}, {verified}"
+    );
 }

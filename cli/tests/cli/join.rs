@@ -195,7 +195,7 @@ fn all_replicas_are_replaced_without_editing_files() {
         hosts.wait_for_cached_replicas(&voters.map(|id| id as u32));
     }
     let table = read_table(Path::new(&hosts.file("store"))).expect("its file");
-    assert_eq!(table["host"].as_array().map(Vec::len), Some(2), "it is as it was");
+    assert_eq!(table["host"].as_array().map(Vec::len), Some(2), "the file is unchanged");
 
     // Nobody is left at the addresses of that file.
     for (process, role) in [(&mut gateway, "gateway"), (&mut node, "node")] {

@@ -18,7 +18,7 @@ fn run_expecting_failure(arguments: &[&str]) -> String {
 
 #[test]
 fn io_errors_name_the_path() {
-    let temp_dir = tempfile::tempdir().expect("a temporary folder");
+    let temp_dir = tempfile::tempdir().expect("a temporary directory");
     let path = |name: &str| temp_dir.path().join(name).display().to_string();
     let (key, file) = (path("cluster.key"), path("a-file"));
     std::fs::write(&key, "5e".repeat(32)).expect("the key");
@@ -77,7 +77,7 @@ fn stderr_with_journal(log: &Path, journal: &str) -> String {
 
 #[test]
 fn only_journal_output_has_priority_prefix() {
-    let temp_dir = tempfile::tempdir().expect("a temporary folder");
+    let temp_dir = tempfile::tempdir().expect("a temporary directory");
     let log = temp_dir.path().join("log");
     let stat = File::create(&log).and_then(|log| log.metadata()).expect("the log");
     let stderr = stderr_with_journal(&log, &format!("{}:{}", stat.dev(), stat.ino()));
@@ -106,9 +106,9 @@ fn broken_pipe_gives_conventional_exit_status() {
 
 #[test]
 fn doctor_fails_on_fatal_findings() {
-    let temp_dir = tempfile::tempdir().expect("a temporary folder");
+    let temp_dir = tempfile::tempdir().expect("a temporary directory");
     let (host, config) = (temp_dir.path().join("host"), temp_dir.path().join("node.toml"));
-    std::fs::create_dir_all(host.join("etc")).expect("a folder that stands for a host");
+    std::fs::create_dir_all(host.join("etc")).expect("the mock host's root directory");
     let mounts = host.join("proc/self/mountinfo");
     std::fs::create_dir_all(mounts.parent().expect("its folder")).expect("a folder");
     std::fs::write(mounts, "28 1 254:0 / / rw - ext4 /dev/vda rw\n").expect("mounts");

@@ -104,7 +104,7 @@ fn three_hosts_run_from_one_config_file() {
 
 #[test]
 fn config_new_warns_only_of_losses_that_are_not_survived() {
-    let temp_dir = tempfile::tempdir().expect("a temporary folder");
+    let temp_dir = tempfile::tempdir().expect("a temporary directory");
     for (hosts, replicas, expected) in
         [(4, "3", [false, false]), (4, "1", [false, true]), (2, "2", [true, true])]
     {

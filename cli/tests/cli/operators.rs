@@ -154,11 +154,11 @@ fn gateways_drain_gracefully_and_release_leases() {
     wait_until("it is not", || has_status("HTTP/1.1 503", "/-/ready"));
     assert!(
         has_status("HTTP/1.1 200", "/-/health") && has_status("HTTP/1.1 403", "/"),
-        "it serves all the same"
+        "it keeps serving while draining"
     );
     signal(&[child.0.id()], "-TERM");
     assert!(child.0.wait().expect("it ends").success());
-    assert_eq!(names(), ["gateway-1"], "its lease is given back");
+    assert_eq!(names(), ["gateway-1"], "its lease is released");
 }
 
 #[test]
@@ -175,7 +175,7 @@ fn short_lifecycle_day_expires_objects_in_seconds() {
         }
         let metadata = connect(&cluster_section_of(&up.dir).expect("its plan")).await.expect("metadata");
         let command = async |command| {
-            metadata.cluster(command).await.expect("an answer").expect("it is done");
+            metadata.cluster(command).await.expect("an answer").expect("the command succeeds");
         };
         let config = metadata.refresh_config().await.expect("buckets");
         let bucket = config.buckets.values().next().expect("the one");
@@ -207,7 +207,10 @@ fn command_errors_suggest_a_fix() {
         !again.status.success() && text.contains("rotate-secret") && text.contains("--access-key"),
         "{text}"
     );
-    assert!(add(&["alice", "--access-key", "ALICE-2"]).status.success(), "who chooses a key means it");
+    assert!(
+        add(&["alice", "--access-key", "ALICE-2"]).status.success(),
+        "an explicit access key allows a duplicate name"
+    );
 
     let bucket = |arguments: &[&str]| {
         let output = tenfour(&up, &[&["admin", "bucket"], arguments].concat());
@@ -328,7 +331,7 @@ fn kms_commands_work_and_wrong_master_key_is_reported() {
     assert!(done(&["usage", "other"]).contains("no object is encrypted with the key other"));
     rejected(&["usage", "--bucket", "none"], "no such bucket: none");
     done(&["rotate", "orders"]);
-    assert_eq!(read(&shop), "secret", "what older key material wrapped");
+    assert_eq!(read(&shop), "secret", "data wrapped by older key material is still readable");
     done(&["disable", "orders"]);
     rejected(&["rotate", "orders"], "disabled");
     assert!(read(&shop).contains("KMS.DisabledException"), "{}", read(&shop));

@@ -75,13 +75,13 @@ fn many_clients_fill_a_bucket_to_its_quota_and_no_further() {
         let puts = names.iter().zip(clients.iter().cycle()).map(|(name, client)| put(client, name, bytes));
         let stored: Vec<bool> = join_all(puts).await;
         let count = stored.iter().filter(|stored| **stored).count() as u64;
-        assert_eq!(count, capacity, "all that there is room for, in whichever group");
+        assert_eq!(count, capacity, "every object that fits is accepted, whatever its metadata group");
         assert_eq!(used(&up, "full"), Usage { objects: capacity, bytes: capacity * bytes });
         let rest = 4 * MIB - capacity * bytes;
         assert!(!put(&clients[1], "more", rest + 1).await);
         assert!(put(&clients[1], "rest", rest).await, "to the last byte");
         assert!(!put(&clients[0], "more", 1).await);
-        assert!(put(&clients[0], "rest", rest).await, "what is replaced makes room");
+        assert!(put(&clients[0], "rest", rest).await, "an overwrite frees the old version's quota");
 
         // What was deleted makes room at once, also for an object that needs all of it in one group.
         for name in names.iter().zip(&stored).filter(|(_, stored)| **stored).map(|(name, _)| name) {

@@ -30,7 +30,7 @@ fn output_text(output: &Output) -> String {
 async fn versions_of_a_deleted_object(bucket: &S3) -> Vec<String> {
     let enabled = "<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>".to_owned();
     bucket.create_bucket().await.expect("a bucket");
-    bucket.ask("PUT", None, &[("versioning", "")], &[], enabled).await.expect("it keeps versions");
+    bucket.ask("PUT", None, &[("versioning", "")], &[], enabled).await.expect("enable versioning");
     let mut ids = Vec::new();
     for (method, body) in [("PUT", body(0)), ("PUT", body(1)), ("DELETE", Bytes::new())] {
         let response = bucket.ask(method, Some("k"), &[], &[], body).await.expect("done");
@@ -93,7 +93,7 @@ fn metadata_is_restored_from_disks_after_total_loss() {
     up.stop();
     // Started again, it does not found one either: the new service would number its backups as the lost one did.
     let Err(rejected) = TestCluster::try_start(&test_dir, 1, &[], &[]) else {
-        panic!("an empty cluster over full nodes")
+        panic!("an empty cluster was bootstrapped over nodes with data")
     };
     assert!(rejected.contains("metadata of this cluster is missing"), "{rejected}");
     assert!(rejected.contains("restore-metadata --replace"), "{rejected}");
@@ -164,9 +164,9 @@ fn metadata_is_restored_from_disks_after_total_loss() {
             );
         }
         assert!(client.get_bytes("new", None).await.is_err(), "it was stored after the backup");
-        assert_eq!(client.get_bytes("secret", None).await.expect("its key is back"), body(2));
+        assert_eq!(client.get_bytes("secret", None).await.expect("its key was restored"), body(2));
         let history = up.client(0, "history");
-        assert!(history.get_bytes("k", None).await.is_err(), "a marker hides it");
+        assert!(history.get_bytes("k", None).await.is_err(), "a delete marker hides it");
         for (key, id) in versions.iter().enumerate().take(2) {
             let version = history.ask("GET", Some("k"), &[("versionId", id)], &[], Bytes::new()).await;
             assert_eq!(version.expect("there").body, body(key), "version {key}");

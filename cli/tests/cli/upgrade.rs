@@ -91,7 +91,7 @@ async fn restart_unchanged(up: &TestCluster, metadata: &Metadata, names: &[Strin
         while up.pids_of(name).first().is_none_or(|pid| before.contains(pid))
             || !is_serving(metadata, name, started).await
         {
-            assert!(started.elapsed() < RESTART_TIMEOUT, "{name} is not back: {}", up.log(name));
+            assert!(started.elapsed() < RESTART_TIMEOUT, "{name} did not restart: {}", up.log(name));
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     }
@@ -176,7 +176,7 @@ fn status_works_at_first_level_while_shards_move() {
     block_on(async {
         let metadata = connect(&cluster_section_of(&up.dir).expect("its plan")).await.expect("metadata");
         let out = ClusterCommand::SetNodeState { node: NodeId(5), state: NodeState::Out };
-        metadata.cluster(out).await.expect("an answer").expect("it is taken out");
+        metadata.cluster(out).await.expect("an answer").expect("the node is marked out");
     });
     let stop_flag = Command::new(program()).args(["status", "--data"]).arg(&up.dir).output().expect("status");
     signal(&up.pids("node"), "-CONT");
@@ -239,7 +239,7 @@ fn rolling_upgrade_and_rollback_fail_no_requests() {
             to(vec![format!("gateway-{gateway}")], None).await;
             tokio::time::sleep(Duration::from_secs(1)).await;
         }
-        let early = client.enable_versioning().await.expect_err("older versions would not understand it");
+        let early = client.enable_versioning().await.expect_err("versioning requires level 3");
         assert!(early.to_string().contains("this requires level 3"), "{early}");
         raise(&up, &metadata).await;
         let (objects, retries) = load.finish().await;
@@ -261,7 +261,10 @@ fn rolling_upgrade_and_rollback_fail_no_requests() {
         client.get_compare("before", &Pattern::new(7, 100)).await.expect("the new version");
         for number in 1..objects {
             let body = Pattern::new(number, 1 + number * 7_001 % 400_000);
-            client.get_compare(&format!("object-{number}"), &body).await.expect("what was stored meanwhile");
+            client
+                .get_compare(&format!("object-{number}"), &body)
+                .await
+                .expect("an object written during the upgrade");
         }
     });
     // Whoever comes back old now is told so.

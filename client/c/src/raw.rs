@@ -281,7 +281,7 @@ mod tests {
     fn options_may_be_shorter_but_not_set_unknown_fields() {
         assert_eq!(In::<SampleOptions>(std::ptr::null()).read().unwrap().first, 0);
         assert_eq!(read(24, 2).unwrap(), (1, 2));
-        assert_eq!(read(16, 2).unwrap(), (1, 0), "the second is not the caller's");
+        assert_eq!(read(16, 2).unwrap(), (1, 0), "`second` is beyond the caller's struct_size");
         for wrong in [0, 7, 5000] {
             assert!(read(wrong, 2).unwrap_err().text.contains("struct_size"));
         }

@@ -70,7 +70,7 @@ mod tests {
         let seen = ["meta-2:9101", "10.0.0.9:9101"].map(|text| text.parse().unwrap());
         save_replicas(&config, "5f", &seen).unwrap();
         assert_eq!(known("5f"), ["meta-2:9101", "10.0.0.9:9101", "10.0.0.1:9101"]);
-        assert_eq!(known("60"), ["10.0.0.1:9101", "meta-2:9101"], "that is another cluster's");
+        assert_eq!(known("60"), ["10.0.0.1:9101", "meta-2:9101"], "another cluster's cache must be ignored");
         save_replicas(&config, "5f", &seen[..1]).unwrap();
         assert_eq!(known("5f"), ["meta-2:9101", "10.0.0.1:9101"]);
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1);

@@ -298,7 +298,7 @@ mod tests {
     #[test]
     fn unknown_option_is_named_in_error() {
         let text = "id = 1\nlisten = []\ntarget = []\nstagging = \"1MiB\"\n[cluster]\nid = \"\"\nkey_file = \"k\"\nmetadata = []\n";
-        let error = toml::from_str::<NodeFile>(text).expect_err("stagging is no option").to_string();
+        let error = toml::from_str::<NodeFile>(text).expect_err("`stagging` is not an option").to_string();
         assert!(error.contains("stagging"), "{error}");
     }
 
@@ -315,15 +315,19 @@ mod tests {
             toml::from_str::<GatewayFile>(&slow).expect("valid").cluster.timeout_scale.to_string(),
             "20"
         );
-        let error = toml::from_str::<GatewayFile>(&slow.replace("20.0", "0.0")).expect_err("no time at all");
+        let error = toml::from_str::<GatewayFile>(&slow.replace("20.0", "0.0"))
+            .expect_err("a timeout scale of 0 is invalid");
         assert!(error.to_string().contains("timeout scale 0"), "{error}");
         let marked = |level: u8| format!("{text}rdma_traffic_class = 96\nrdma_service_level = {level}\n");
         let cluster = toml::from_str::<GatewayFile>(&marked(3)).expect("valid").cluster;
         assert_eq!((cluster.rdma_traffic_class, cluster.rdma_service_level), (Some(96), Some(3)));
-        let error = toml::from_str::<GatewayFile>(&marked(16)).expect_err("no such level");
+        let error = toml::from_str::<GatewayFile>(&marked(16)).expect_err("service level 16 is out of range");
         assert!(error.to_string().contains("between 0 and 15"), "{error}");
         assert_eq!(file.cluster.wire_encryption, WireEncryption::Auto);
-        assert!(!toml::to_string(&file).expect("text").contains("encryption"), "older versions read it");
+        assert!(
+            !toml::to_string(&file).expect("text").contains("encryption"),
+            "defaults must be omitted so that older versions can read the file"
+        );
         let encrypted = text
             .replace("[cluster]\n", "rdma_encryption = \"never\"\n[cluster]\nwire_encryption = \"always\"\n");
         let encrypted: GatewayFile = toml::from_str(&encrypted).expect("valid");

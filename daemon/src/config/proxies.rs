@@ -32,6 +32,6 @@ mod tests {
         assert_eq!(proxies("trusted = [\"10.0.0.2\"]").unwrap(), Proxies::new(&["10.0.0.2"], false).unwrap());
         let error = format!("{:#}", proxies("trusted = [\"10.0.0.0/33\"]\nend_tls = true").unwrap_err());
         assert!(error.contains("proxies.trusted") && error.contains("10.0.0.0/33"), "{error}");
-        assert!(toml::from_str::<ProxiesSection>("end_tls = true").is_err(), "it names no proxy");
+        assert!(toml::from_str::<ProxiesSection>("end_tls = true").is_err(), "`trusted` is required");
     }
 }

@@ -170,7 +170,7 @@ mod tests {
     fn descriptor_count_includes_split_groups() {
         let dir = tempfile::tempdir().unwrap();
         let file = file(&dir.path().join("meta"));
-        assert_eq!(descriptors(&file), 3 * DESCRIPTORS_PER_GROUP, "two, and room for a split");
+        assert_eq!(descriptors(&file), 3 * DESCRIPTORS_PER_GROUP, "two groups, plus one for a split");
         for group in 1..=7 {
             std::fs::create_dir_all(file.folder.join(format!("group-{group}"))).unwrap();
         }

@@ -188,7 +188,7 @@ mod tests {
         let (temp_dir, capacity) = (tempfile::tempdir().unwrap(), ByteSize(1 << 60));
         let dir = temp_dir.path().join("target");
         assert!(check_capacity(&dir, capacity).is_err());
-        assert!(check_capacity(Path::new("/proc"), capacity).is_ok(), "its size is not known");
+        assert!(check_capacity(Path::new("/proc"), capacity).is_ok(), "the file system reports no size");
         fs::create_dir(&dir).unwrap();
         fs::write(dir.join(SUPERBLOCK), "it was made before the capacity was changed").unwrap();
         assert!(check_capacity(&dir, capacity).is_ok());
@@ -204,10 +204,10 @@ mod tests {
             fs::create_dir(&dir).unwrap();
             fs::write(dir.join(SUPERBLOCK), generation).unwrap();
             move_aside(&dir).unwrap();
-            assert!(dir.exists(), "a new target was being made");
+            assert!(dir.exists(), "a partly created new target is not moved");
             fs::create_dir(dir.join("lost+found")).unwrap();
             move_aside(&dir).unwrap();
-            assert!(dir.exists(), "a new file system");
+            assert!(dir.exists(), "an empty file system is not moved");
             fs::write(dir.join("segment-1"), generation).unwrap();
             move_aside(&dir).unwrap();
             assert!(!dir.exists());

@@ -107,7 +107,7 @@ mod tests {
         assert_eq!(unconfigured.lost(&map, &configured_ids), []);
         let reported: Vec<_> =
             unconfigured.statuses().map(|status| (status.target, status.healthy)).collect();
-        assert_eq!(reported, [(TargetId(1), false)], "it is missed at once");
+        assert_eq!(reported, [(TargetId(1), false)], "it is reported unhealthy immediately");
         assert_eq!(
             UnconfiguredTargets::new(NodeId(1), Duration::ZERO).lost(&map, &configured_ids),
             [TargetId(1)]
@@ -116,7 +116,7 @@ mod tests {
         assert_eq!(
             (unconfigured.lost(&map, &all), unconfigured.statuses().count()),
             (vec![], 0),
-            "it was found elsewhere"
+            "it is configured again"
         );
     }
 

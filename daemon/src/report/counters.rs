@@ -120,7 +120,7 @@ mod tests {
             ("encode_wall_nanos".to_owned(), 3_000_000_000),
             ("gather_times".to_owned(), 0),
         ]);
-        let [encode] = stages(&before, &after)[..] else { panic!("one stage grew") };
+        let [encode] = stages(&before, &after)[..] else { panic!("expected exactly one stage") };
         assert_eq!((encode.name, encode.times), ("encode", 2));
         assert!((encode.busy_seconds - 2.0).abs() < 1e-9 && (encode.wall_seconds - 3.0).abs() < 1e-9);
     }

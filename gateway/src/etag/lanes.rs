@@ -410,7 +410,7 @@ mod tests {
             }
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
-        panic!("{} bytes are hashed, not {bytes}", hashed_bytes(threads));
+        panic!("{} bytes were hashed, expected {bytes}", hashed_bytes(threads));
     }
 
     #[tokio::test]
@@ -436,12 +436,12 @@ mod tests {
             .map(|(stream, object)| stream.submitter().submit(0, [object.clone()]))
             .collect();
         tokio::time::sleep(Duration::from_millis(50)).await;
-        assert_eq!(hashed_bytes(&threads), 0, "the fourth may still come");
+        assert_eq!(hashed_bytes(&threads), 0, "hashing should wait for the fourth stream");
         let mut hashings = hashings.into_iter();
         assert!(hashings.next().unwrap().done().await);
         wait_until_hashed(&threads, 3 << 20).await;
         let steps = threads.shared.counters.hash_step_bytes.load(Ordering::Relaxed);
-        assert_eq!(steps, 1 << 20, "three side by side");
+        assert_eq!(steps, 1 << 20, "the three streams should be hashed in one batch");
         for hashing in hashings {
             assert!(hashing.done().await);
         }

@@ -179,7 +179,7 @@ mod tests {
         let targets = targets.try_into().unwrap();
         let started = with_nodes(6);
         assert!(started.allows(&targets) && started.has_enough_space());
-        assert!(!with_nodes(7).allows(&targets), "a new one would be spread over all seven");
+        assert!(!with_nodes(7).allows(&targets), "a new stripe must be spread over all seven nodes");
         assert!(with_nodes(7).cap_tolerance(started.min_tolerance()).allows(&targets));
     }
 }

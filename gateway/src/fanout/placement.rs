@@ -226,7 +226,7 @@ mod tests {
                 fill = DiskFill::from_statuses(statuses.iter());
             }
         }
-        unreachable!("some disk is full in the end")
+        unreachable!("some disk must eventually fill up")
     }
 
     fn hash_of(number: u64) -> u64 {
@@ -254,7 +254,7 @@ mod tests {
             [false, true].map(|tracks_fill| count_wide_stripes(&map, capacity, tracks_fill));
         assert!(
             tracked > best * 9 / 10 && tracked <= best,
-            "{tracked} of {best}, and {untracked} without a look"
+            "{tracked} of {best} wide stripes with fill tracking, {untracked} without"
         );
     }
 

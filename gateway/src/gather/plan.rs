@@ -260,7 +260,10 @@ mod tests {
         assert_eq!(blocks_to_rebuild(&needs, &shards).unwrap().1, [ShardIndex::new(2).unwrap()]);
         assert!(is_enough(&needs, &shards));
         shards[2].held.push(FULL);
-        assert!(blocks_to_rebuild(&needs, &shards).is_none(), "it came after all");
+        assert!(
+            blocks_to_rebuild(&needs, &shards).is_none(),
+            "the late shard arrived, so nothing needs rebuilding"
+        );
     }
 
     #[test]
@@ -276,7 +279,7 @@ mod tests {
             shard.failed = true;
         }
         shards[0].failed = false;
-        assert_ne!(next(&needs, &shards), FetchPlan::Impossible, "the one that is needed may still come");
+        assert_ne!(next(&needs, &shards), FetchPlan::Impossible, "the needed shard may still arrive");
         shards[0].failed = true;
         assert_eq!(next(&needs, &shards), FetchPlan::Impossible);
     }
@@ -346,7 +349,7 @@ mod tests {
                     shards[index].in_flight = Some(range.clone());
                     asked.push((index, range));
                 }
-                prop_assert!(!asked.is_empty(), "nothing is on its way");
+                prop_assert!(!asked.is_empty(), "no fetch is in flight");
                 let (index, range) = asked.swap_remove(order.next().unwrap().index(asked.len()));
                 let shard = &mut shards[index];
                 shard.in_flight = None;

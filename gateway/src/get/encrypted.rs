@@ -168,7 +168,7 @@ mod tests {
             }
             assert_eq!(packages.bytes(), 0);
         }
-        assert!(gathered <= stored_bytes(range.len()) + 2 * PACKAGE_BYTES, "nothing was gathered twice");
+        assert!(gathered <= stored_bytes(range.len()) + 2 * PACKAGE_BYTES, "a package was gathered twice");
         Ok(read)
     }
 

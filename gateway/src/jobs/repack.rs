@@ -262,7 +262,7 @@ mod tests {
             is_nearly_full(&ClusterStatus { map, targets, ..ClusterStatus::default() })
         };
         assert!(is_full(1500, true) && !is_full(1499, true));
-        assert!(!is_full(1600, false), "nobody knows how full it is");
+        assert!(!is_full(1600, false), "the usage of an unhealthy disk is unknown");
         assert!(!is_nearly_full(&ClusterStatus::default()));
     }
 }

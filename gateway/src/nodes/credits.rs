@@ -325,7 +325,7 @@ mod tests {
         assert!(poll!(&mut first).is_pending());
         {
             let mut second = pin!(credits.acquire_all(&[NodeId(2)]));
-            assert!(poll!(&mut second).is_pending(), "it passed the first");
+            assert!(poll!(&mut second).is_pending(), "the second waiter overtook the first");
             drop(held);
             assert!(poll!(&mut first).is_ready() && poll!(&mut second).is_ready());
         }
@@ -341,7 +341,7 @@ mod tests {
         assert!(poll!(&mut third).is_pending());
         credits.close(&first_link);
         assert!(matches!(poll!(&mut second), Poll::Ready(Err(NodeUnavailable))));
-        assert!(poll!(&mut third).is_ready(), "nobody is before it any more");
+        assert!(poll!(&mut third).is_ready(), "no earlier waiter should remain");
     }
 
     #[tokio::test]
@@ -371,21 +371,21 @@ mod tests {
         assert!(credits.set_dormant(NodeId(1), &dormancy));
         let mut both = Box::pin(credits.acquire_all(&[NodeId(1), NodeId(2)]));
         assert!(poll!(&mut both).is_pending());
-        assert!(poll!(pin!(dormancy.woken())).is_ready(), "it is to be connected");
+        assert!(poll!(pin!(dormancy.woken())).is_ready(), "the dormant node should be woken");
         let link = open(&credits, 1, 1).await;
         assert_eq!(both.await.unwrap().len(), 2);
 
         let held = credits.acquire_all(&[NodeId(1)]).await.unwrap();
         let mut waiting = Box::pin(credits.acquire_all(&[NodeId(1)]));
         assert!(poll!(&mut waiting).is_pending());
-        assert!(!credits.set_dormant(NodeId(1), &dormancy), "somebody waits for it");
+        assert!(!credits.set_dormant(NodeId(1), &dormancy), "a node with a waiter must not become dormant");
         drop(held);
         drop(waiting.await.unwrap());
         assert!(credits.set_dormant(NodeId(1), &dormancy));
         assert_eq!(credits.slots_of(NodeId(1)), 1);
         credits.close(&link);
         let mut one = pin!(credits.acquire_all(&[NodeId(1)]));
-        assert!(poll!(&mut one).is_pending(), "the end of the old connection is no news");
+        assert!(poll!(&mut one).is_pending(), "closing the old connection should not affect the waiter");
         credits.wake_failed(NodeId(1));
         assert!(matches!(poll!(&mut one), Poll::Ready(Err(NodeUnavailable))));
     }

@@ -94,7 +94,10 @@ mod tests {
         let dormant_count = Arc::new(AtomicUsize::new(0));
         let dormancy = Dormancy::new(&dormant_count);
         dormancy.wake();
-        assert!(!dormancy.is_dormant() && poll!(pin!(dormancy.woken())).is_ready(), "it does not rest");
+        assert!(
+            !dormancy.is_dormant() && poll!(pin!(dormancy.woken())).is_ready(),
+            "a new node must not be dormant"
+        );
         dormancy.enter();
         dormancy.enter();
         assert_eq!(dormant_count.load(Ordering::Relaxed), 1);

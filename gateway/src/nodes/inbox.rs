@@ -87,7 +87,10 @@ mod tests {
         inbox.deliver(3, true);
         assert_eq!(inbox.take(3).await, [3]);
         inbox.deliver(4, false);
-        assert!(inbox.take(2).now_or_never().is_none(), "urgency ended with what was urgent");
+        assert!(
+            inbox.take(2).now_or_never().is_none(),
+            "urgency should be cleared once the urgent response is taken"
+        );
         assert_eq!(inbox.take_now(), [4]);
     }
 }

@@ -110,7 +110,11 @@ mod tests {
         outstanding.record_request(RequestKind::Store(HUNG), start);
         assert_eq!(outstanding.late(AFTER, true, start + AFTER / 2), late(false, &[]));
         assert_eq!(outstanding.late(AFTER, true, start + AFTER), late(true, &[HUNG]));
-        assert_eq!(outstanding.late(AFTER, false, start + AFTER), late(false, &[]), "it may read well");
+        assert_eq!(
+            outstanding.late(AFTER, false, start + AFTER),
+            late(false, &[]),
+            "a hung store must not affect reads"
+        );
         assert_eq!(
             [AFTER / 2, AFTER].map(|since| outstanding.is_silent(AFTER, start + since)),
             [false, true]

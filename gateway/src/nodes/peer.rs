@@ -403,7 +403,10 @@ mod tests {
 
         let slots = shared.credits.acquire_all(&[NodeId(1), NodeId(1)]).await;
         assert_eq!((slots.map(|slots| slots.len()), reachable.link().is_some()), (Ok(2), true));
-        assert!(shared.credits.acquire_all(&[NodeId(2)]).await.is_err(), "it cannot be connected");
+        assert!(
+            shared.credits.acquire_all(&[NodeId(2)]).await.is_err(),
+            "an unreachable node must grant no slots"
+        );
         assert!(unreachable_peer.link().is_none());
         while dormant_count() > 0 {
             sleep(Duration::from_millis(1)).await;
@@ -411,7 +414,10 @@ mod tests {
 
         assert!(reachable.try_go_dormant(&shared.credits));
         reachable.abandon(&shared.credits).unwrap();
-        assert!(shared.credits.acquire_all(&[NodeId(1)]).await.is_err(), "the map knows it no more");
+        assert!(
+            shared.credits.acquire_all(&[NodeId(1)]).await.is_err(),
+            "an abandoned node must grant no slots"
+        );
     }
 
     #[test]

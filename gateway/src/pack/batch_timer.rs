@@ -98,10 +98,10 @@ mod tests {
         assert_eq!(
             timer.wait_until(7, finished_at),
             Some(finished_at + MS),
-            "one of the five is not back yet"
+            "one of the five clients has not sent again yet"
         );
-        assert_eq!(timer.wait_until(8, finished_at), None, "everybody is there");
-        assert_eq!(timer.wait_until(7, finished_at + MS), None, "it does not come");
+        assert_eq!(timer.wait_until(8, finished_at), None, "all expected objects have arrived");
+        assert_eq!(timer.wait_until(7, finished_at + MS), None, "the linger time has expired");
     }
 
     #[test]

@@ -107,7 +107,7 @@ mod tests {
     fn objects_of_4_kib_are_shard_aligned_and_use_a_fifth_of_the_space() {
         let layout = plan_layout(&[4096; 10]).unwrap();
         assert_eq!(shards_touched(&layout), [1; 10]);
-        assert_eq!(disk_bytes(layout.geometry), 8192, "ten alone: 40,960");
+        assert_eq!(disk_bytes(layout.geometry), 8192, "ten separate stripes would take 40,960");
         assert_eq!(shards_touched(&plan_layout(&[4096; 16]).unwrap()), [1; 16]);
     }
 

@@ -250,7 +250,7 @@ mod tests {
             })
         });
         let shared: u64 = join_all(readers).await.into_iter().map(Result::unwrap).sum();
-        assert!(shared > 0, "some shared a question");
+        assert!(shared > 0, "no query was shared");
     }
 
     #[tokio::test]

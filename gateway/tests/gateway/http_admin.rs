@@ -102,7 +102,11 @@ async fn permissions_control_cluster_view_and_node_drain() {
 
     // Who may, is told what it costs, and has it done by asking for that.
     allow(address, "tenfour:UpdateCluster").await;
-    assert_eq!(expect_error(address, ALICE, "GET", "cluster", "").await.0, 403, "the other policy has gone");
+    assert_eq!(
+        expect_error(address, ALICE, "GET", "cluster", "").await.0,
+        403,
+        "the previous policy was replaced"
+    );
     let (status, json) = expect_error(address, ALICE, "POST", "nodes/3/drain", "").await;
     assert_eq!((status, &json["code"], &json["overridden_by"]), (409, &json!("Costly"), &json!("force")));
     assert!(json["message"].as_str().unwrap().ends_with("add a node first"), "{json}");

@@ -70,7 +70,7 @@ async fn shutdown_drains_requests_before_closing_the_port() {
     stopping.await.unwrap();
     assert!(started.elapsed() < Duration::from_secs(10));
     assert_eq!(model.counts(), (1, 0));
-    assert!(TcpStream::connect(address).await.is_err(), "nobody new is let in");
+    assert!(TcpStream::connect(address).await.is_err(), "the port is closed");
 }
 
 #[tokio::test]
@@ -131,7 +131,7 @@ async fn stalled_forms_do_not_block_other_clients() {
         if let Some(before) = silent.last_mut() {
             let mut response = [0; 12];
             before.read_exact(&mut response).await.unwrap();
-            assert_eq!(&response, b"HTTP/1.1 503", "it has to make way");
+            assert_eq!(&response, b"HTTP/1.1 503", "the stalled form is evicted");
         }
         silent.push(connection);
     }

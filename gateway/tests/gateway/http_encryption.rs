@@ -117,8 +117,8 @@ async fn restricted_key_requires_policy_permission() {
     change(gateway.metadata(), |ring| Ok(ring.put(&ring.find("orders")?.restricted(true)))).await.unwrap();
     let put_and_get =
         async || (send_with_key("PUT", "/shop/b", "orders").await, send_with_key("GET", "/shop/a", "").await);
-    assert_eq!(put_and_get().await, (403, 403), "to own the bucket is not enough");
-    assert_eq!(send_with_key("HEAD", "/shop/a", "").await, 200, "it needs no key");
+    assert_eq!(put_and_get().await, (403, 403), "owning the bucket is not enough");
+    assert_eq!(send_with_key("HEAD", "/shop/a", "").await, 200, "HEAD needs no key");
     assert_eq!(
         (send_with_key("PUT", "/shop/c", "open").await, send_with_key("GET", "/shop/c", "").await),
         (200, 200)
@@ -145,7 +145,11 @@ async fn restricted_key_requires_policy_permission() {
         (send_with_key("PUT", &part, "").await, send_with_key("GET", &complete.path, "").await),
         (403, 403)
     );
-    assert_eq!(head.send(address).await.status, StatusCode::FORBIDDEN, "checksums tell of the bytes");
+    assert_eq!(
+        head.send(address).await.status,
+        StatusCode::FORBIDDEN,
+        "checksums reveal information about the data"
+    );
     assert_eq!(complete.send(address).await.code(), "AccessDenied");
     allow(address, &["kms:Decrypt", "kms:GenerateDataKey"]).await;
     let done = complete.send(address).await;
@@ -249,7 +253,7 @@ async fn upload_cannot_complete_while_its_key_is_unusable() {
     assert_eq!((response().await, world.model.counts()), ((200, String::new()), (1, 0)));
     set_key(&world.model, DISABLED);
     world.model.refresh_config().await.unwrap();
-    assert_eq!(response().await, (200, String::new()), "it was completed before");
+    assert_eq!(response().await, (200, String::new()), "the upload was already completed");
     world.stop().await;
 }
 

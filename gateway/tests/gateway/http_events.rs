@@ -63,7 +63,7 @@ impl MockWebhook {
     }
 
     async fn next(&mut self) -> String {
-        timeout(TIMEOUT, self.received.recv()).await.expect("an event comes").unwrap()
+        timeout(TIMEOUT, self.received.recv()).await.expect("timed out waiting for an event").unwrap()
     }
 
     fn target(&self) -> EventTarget {
@@ -170,7 +170,7 @@ async fn events_reach_their_target_in_order_despite_outage() {
     while seen.len() < 41 {
         let event = one.next().await;
         let name = ["key", "sequencer"].map(|name| json_field(&event, name).to_owned());
-        assert!(seen.insert(name), "once, since nothing went wrong after it: {event}");
+        assert!(seen.insert(name), "duplicate event: {event}");
         match json_field(&event, "key") {
             "in/a+b" => assert_eq!(json_field(&event, "eventName"), "ObjectCreated:Copy"),
             key => {
@@ -189,7 +189,10 @@ async fn events_reach_their_target_in_order_despite_outage() {
     ok(Call::new("DELETE", "/photos/in/0", ROOT), address).await;
     let stored = ok(Call::new("GET", "/photos?notification", ROOT), address).await.text();
     assert!(!stored.contains("Queue"), "{stored}");
-    assert!(timeout(Duration::from_secs(1), other.received.recv()).await.is_err(), "nobody wants to know");
+    assert!(
+        timeout(Duration::from_secs(1), other.received.recv()).await.is_err(),
+        "no event is sent once the rules are removed"
+    );
     drop(delivery);
     serving.abort();
     gateway.shutdown().await;

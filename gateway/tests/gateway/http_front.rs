@@ -415,11 +415,7 @@ async fn new_users_get_immediate_access_to_own_buckets_only() {
     assert_eq!(code("GET", "/photos/k", (ALICE.0, "wrong")).await, "SignatureDoesNotMatch");
     assert_eq!(code("GET", "/photos/k", ("CAROL", "carol")).await, "InvalidAccessKeyId");
     world.model.add_user("CAROL", "carol", true);
-    assert_eq!(
-        code("GET", "/photos/k", ("CAROL", "carol")).await,
-        "",
-        "the administrator, made a moment ago"
-    );
+    assert_eq!(code("GET", "/photos/k", ("CAROL", "carol")).await, "", "a newly created administrator");
     world.model.add_user("CAROL", "other", true);
     // The front still has the old secret cached: the newer version of users refuses what was signed with it.
     assert_eq!(code("GET", "/photos/k", ("CAROL", "carol")).await, "AccessDenied");

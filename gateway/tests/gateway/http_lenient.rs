@@ -108,7 +108,7 @@ async fn normalized_copy_respects_concurrency_limit() {
     for _ in 0..30 {
         send_ok(&world, Call::new("HEAD", "/photos/k", ALICE)).await;
     }
-    assert_eq!(model.counts(), (5, 0), "it did not wait");
+    assert_eq!(model.counts(), (5, 0), "the copy bypassed the limit");
     copies.shutdown().await;
     world.stop().await;
 }

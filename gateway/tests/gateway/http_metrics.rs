@@ -76,7 +76,7 @@ async fn each_request_is_counted_once_by_operation_and_status() {
     assert_eq!(
         metrics.requests.iter().map(|ended| ended.times.count()).sum::<u64>(),
         9,
-        "monitors are not counted"
+        "health checks are not counted"
     );
     let all = metrics.by_operation();
     assert_eq!((all["PutObject"].received, all["PutObject"].errors), (5, 0));
@@ -85,7 +85,7 @@ async fn each_request_is_counted_once_by_operation_and_status() {
         (metrics.errors["AccessDenied"], metrics.errors["NoSuchKey"], metrics.errors["NoSuchBucket"]),
         (1, 2, 1)
     );
-    assert_eq!(metrics.buckets.keys().collect::<Vec<_>>(), ["photos"], "only buckets that are there");
+    assert_eq!(metrics.buckets.keys().collect::<Vec<_>>(), ["photos"], "only existing buckets are counted");
     assert!(metrics.slowest.iter().any(|slow| slow.path == "/photos/a%20b" && slow.id.len() == 16));
 }
 

@@ -33,7 +33,7 @@ async fn wait_for_readiness(address: SocketAddr, reason: Option<&str>) {
         match reason {
             None if status == StatusCode::OK => return,
             Some(reason) if status == StatusCode::SERVICE_UNAVAILABLE && text.contains(reason) => return,
-            _ => assert!(started.elapsed() < TIMEOUT, "{status} {text}, and not {reason:?}"),
+            _ => assert!(started.elapsed() < TIMEOUT, "got {status} {text}, expected {reason:?}"),
         }
         sleep(Duration::from_millis(50)).await;
     }
@@ -67,7 +67,7 @@ async fn requests_before_startup_get_not_ready() {
         assert_eq!(
             probe(address, "/photos/k").await.0,
             StatusCode::SERVICE_UNAVAILABLE,
-            "a client tries again"
+            "the status must be retryable"
         );
     };
     tokio::select! {

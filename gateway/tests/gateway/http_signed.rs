@@ -78,7 +78,7 @@ async fn recreating_bucket_succeeds_only_in_us_east_1() {
         config.buckets.get_mut(&tenfour_types::BucketName::new("photos").unwrap()).unwrap().state =
             BucketState::Closing;
     });
-    assert_eq!(recreate(ALICE).await.code(), "OperationAborted", "it is being removed");
+    assert_eq!(recreate(ALICE).await.code(), "OperationAborted", "the bucket is being deleted");
     server.stop().await;
     let region = "eu-test-1".to_owned();
     let server = with_bucket(HttpConfig { region, ..HttpConfig::default() }).await;

@@ -147,7 +147,10 @@ async fn temporary_credentials_work_over_rdma_until_expired_or_revoked() {
             code == "AccessDenied" && elapsed < rdma_front::scaled(REVOCATION_DEADLINE),
             "{code} {elapsed:?}"
         );
-        assert!(connect(&good).await.is_err(), "its user has another secret key");
+        assert!(
+            connect(&good).await.is_err(),
+            "the session should be invalid after the user's secret key changed"
+        );
         cluster.command(alice(true)).await;
     }
 

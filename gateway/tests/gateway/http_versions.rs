@@ -71,7 +71,7 @@ async fn versioning_matches_s3_for_boto3() {
         command.args(["--only", &filter]);
     }
     let output = timeout(Duration::from_secs(110), command.kill_on_drop(true).output()).await;
-    let output = output.expect("boto3 takes too long").unwrap();
+    let output = output.expect("the boto3 script timed out").unwrap();
     println!("{}", text(&output));
     assert!(output.status.success(), "{}", text(&output));
     front.close().await;

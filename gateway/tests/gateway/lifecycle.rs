@@ -64,7 +64,7 @@ async fn lifecycle_rules_expire_objects_for_boto3() {
         output = timeout(Duration::from_secs(110), command.kill_on_drop(true).output()) => output,
         () = advance_cluster_time(&cluster) => unreachable!(),
     };
-    let output = output.expect("boto3 takes too long").unwrap();
+    let output = output.expect("the boto3 script timed out").unwrap();
     println!("{}", text(&output));
     assert!(output.status.success(), "{}", text(&output));
     let counters = gateway.counters();
@@ -74,7 +74,7 @@ async fn lifecycle_rules_expire_objects_for_boto3() {
         ("markers", &counters.lifecycle_markers),
         ("uploads", &counters.lifecycle_uploads),
     ] {
-        assert!(counter.load(Ordering::Relaxed) > 0, "{name} are counted");
+        assert!(counter.load(Ordering::Relaxed) > 0, "no {name} were counted");
     }
     drop(lifecycle_task);
     serving.abort();
@@ -136,7 +136,7 @@ async fn round_resumes_from_another_gateways_checkpoint() {
     let lifecycle_task = gateway.start_lifecycle();
     let round = until_done(&gateway, group, midnight_ms).await;
     assert_eq!((round.rows, round.removed), (3, 1));
-    assert_eq!(remaining().await, [true, true, false], "two were looked at before");
+    assert_eq!(remaining().await, [true, true, false], "the checkpoint should skip the first two keys");
 
     cluster.command(ClusterCommand::SetTime { now_ms: midnight_ms + day_ms }).await;
     let round = until_done(&gateway, group, midnight_ms + day_ms).await;

@@ -44,7 +44,7 @@ async fn buckets_are_created_listed_and_removed() {
         let client = listener.client(provider, ALICE).await;
         let code = |result: Result<(), Error>| result.unwrap_err().code().unwrap_or_default().to_owned();
         client.create_bucket("made").await.unwrap();
-        client.create_bucket("made").await.expect("it is there, and theirs");
+        client.create_bucket("made").await.expect("recreating an owned bucket should succeed");
         let listed = client.list_buckets().await.unwrap();
         let names: Vec<_> = listed.iter().map(|bucket| bucket.name.as_str()).collect();
         assert_eq!(names, ["made", "photos"]);
@@ -72,7 +72,7 @@ async fn reads_survive_connection_loss() {
             async move {
                 let into = client.buffer(1000).await.unwrap();
                 let (buffer, result) = client.get_object("photos", "k", into, &GetOptions::default()).await;
-                let buffer = buffer.expect("the buffer comes back");
+                let buffer = buffer.expect("the buffer should be returned");
                 assert_eq!((result.unwrap().bytes, &buffer[..]), (1000, &[7; 1000][..]));
             }
         });
@@ -116,15 +116,15 @@ async fn client_fails_over_from_stopping_gateway() {
     };
     tokio::select! {
         ended = &mut long => panic!("{ended:?}"),
-        moved = timeout(rdma_front::scaled(Duration::from_secs(30)), moving) => moved.expect("the other one is asked"),
+        moved = timeout(rdma_front::scaled(Duration::from_secs(30)), moving) => moved.expect("the client should fail over to the second gateway"),
     }
-    assert_eq!(status.connections(), 1, "what runs there goes on");
+    assert_eq!(status.connections(), 1, "the request in progress should continue");
     client.disconnect().await;
     let ended = long.await;
     assert!(matches!(ended, Err(Error::OutcomeUnknown)), "{ended:?}");
     timeout(rdma_front::scaled(Duration::from_secs(30)), stopping)
         .await
-        .expect("nothing is left there")
+        .expect("the gateway should stop once its connections are closed")
         .unwrap();
     drop((client, body));
     second.wait_until_empty().await;
@@ -150,7 +150,7 @@ async fn unknown_outcome_is_retried_only_when_safe() {
     model.hangs_next.store(true, Relaxed);
     let unknown = client.put_object("photos", "b", &body, &with(Precondition::Absent)).await;
     assert!(matches!(unknown, Err(Error::OutcomeUnknown)), "{unknown:?}");
-    assert_eq!(model.puts.load(Relaxed), 2, "and does not do it again");
+    assert_eq!(model.puts.load(Relaxed), 2, "the retry should not store the object again");
     let stored = client.head_object("photos", "b", &GetOptions::default()).await.unwrap().object;
     let newer = client.buffer(50).await.unwrap().freeze();
     model.hangs_next.store(true, Relaxed);
@@ -196,7 +196,11 @@ async fn rejected_retry_leaves_outcome_unknown() {
     let (stored, ()) = tokio::join!(client.put_object("photos", "a", &body, &options), disabled);
     assert!(matches!(stored, Err(Error::OutcomeUnknown)), "{stored:?}");
     let rejected = client.put_object("photos", "a", &body, &options).await.unwrap_err();
-    assert_eq!(rejected.code(), Some("AccessDenied"), "nothing is unknown of a call that was never made");
+    assert_eq!(
+        rejected.code(),
+        Some("AccessDenied"),
+        "a call that was never sent should have a definite outcome"
+    );
     drop((client, body));
     listener.wait_until_empty().await;
     listener.stop().await;

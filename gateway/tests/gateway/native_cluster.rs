@@ -196,7 +196,7 @@ async fn caller_memory_is_used_in_place() {
         drop(source);
         let started = Instant::now();
         while client.host_memory_counters().held_bytes > 0 {
-            assert!(started.elapsed() < Duration::from_secs(30), "memory stays held");
+            assert!(started.elapsed() < Duration::from_secs(30), "memory was not released");
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
         assert!(read(&client, &format!("own-{provider}-1-Push"), 5, Range::All).await.unwrap().len() == 1);
@@ -367,14 +367,14 @@ async fn listings_stream_and_uploads_complete() {
     assert_eq!(
         rejected.unwrap_err().code(),
         Some("InvalidPart"),
-        "a thousand parts arrived, in many messages"
+        "a list of 1,000 parts should arrive across several messages"
     );
     let options = CompleteOptions { size: Some((10 << 20) + 1000), ..CompleteOptions::default() };
     let done = other.complete_upload("bucket", "big", &upload, &parts, &options).await.unwrap();
     assert_eq!(done.etag.parts, Some(3));
     let repeated =
         client.complete_upload("bucket", "big", &upload, &parts, &CompleteOptions::default()).await.unwrap();
-    assert_eq!(repeated.etag, done.etag, "completing again answers as before");
+    assert_eq!(repeated.etag, done.etag, "a repeated completion should return the same ETag");
     let whole = [&large[..], &large, &small].concat();
     assert!(fixture.read_over_http("big").await == whole);
     assert!(read(client, "big", whole.len(), Range::All).await.unwrap() == whole);
@@ -394,7 +394,10 @@ async fn calls_fall_back_to_http_without_rdma() {
     let fixture = ClusterFixture::start().await;
     let mut config = ClientConfig::new(ROOT.0, ROOT.1);
     config.endpoints = vec!["tcp:127.0.0.1:1".parse().unwrap()];
-    assert!(matches!(Client::connect(config.clone()).await, Err(Error::Connect(_))), "never in silence");
+    assert!(
+        matches!(Client::connect(config.clone()).await, Err(Error::Connect(_))),
+        "the client must not fall back to HTTP unless configured to"
+    );
     config.fallback_http = Some(format!("http://{}", fixture.http));
     let client = Client::connect(config).await.unwrap();
     assert_eq!(client.transport().await.unwrap(), "http");
@@ -543,7 +546,9 @@ async fn disabled_user_is_disconnected_and_client_reconnects() {
     let client = fixture.listener.client(Provider::Shm, ("alice", "alice-secret")).await;
     metadata.cluster(ClusterCommand::PutUser { user: user(false) }).await.unwrap().unwrap();
     let started = Instant::now();
-    tokio::time::timeout(Duration::from_secs(1), raw.receive()).await.expect("within a second");
+    tokio::time::timeout(Duration::from_secs(1), raw.receive())
+        .await
+        .expect("the connection should close within a second");
     assert!(started.elapsed() < Duration::from_secs(1));
     raw.assert_disconnected().await;
     let rejected = client.head_object("bucket", "k", &GetOptions::default()).await.unwrap_err();
@@ -551,7 +556,11 @@ async fn disabled_user_is_disconnected_and_client_reconnects() {
     // Enabled again: the same client connects anew by itself.
     metadata.cluster(ClusterCommand::PutUser { user: user(true) }).await.unwrap().unwrap();
     let denied = client.head_object("bucket", "k", &GetOptions::default()).await.unwrap_err();
-    assert_eq!(denied.code(), Some("AccessDenied"), "somebody else's bucket, on a new connection");
+    assert_eq!(
+        denied.code(),
+        Some("AccessDenied"),
+        "the new connection should be denied access to another user's bucket"
+    );
     let root = fixture.client(Provider::Tcp).await;
     let text = body(&root, b"hello").await;
     root.put_object("bucket", "k", &text, &PutOptions::default()).await.unwrap();

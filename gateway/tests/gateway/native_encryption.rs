@@ -24,7 +24,7 @@ fn config(at: Endpoint, encryption: WireEncryption) -> ClientConfig {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn data_and_keys_are_encrypted_on_the_wire() {
     let listener = RdmaFront::open(model().await, |_| {}).await;
-    let Endpoint::Tcp(address) = listener.endpoint(Provider::Tcp) else { panic!("not over TCP") };
+    let Endpoint::Tcp(address) = listener.endpoint(Provider::Tcp) else { panic!("expected a TCP endpoint") };
     let text: Vec<u8> = (0..100_000_u32).flat_map(|at| at.wrapping_mul(0x9e37_79b9).to_le_bytes()).collect();
     let key = "a name of sixty-four bytes, so that pieces of it would be noticed";
     for (encryption, is_readable) in [(Always, false), (Never, true)] {
@@ -47,7 +47,7 @@ async fn data_and_keys_are_encrypted_on_the_wire() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn customer_key_forces_encryption_on_loopback() {
     let listener = RdmaFront::open(model().await, |_| {}).await;
-    let Endpoint::Tcp(address) = listener.endpoint(Provider::Tcp) else { panic!("not over TCP") };
+    let Endpoint::Tcp(address) = listener.endpoint(Provider::Tcp) else { panic!("expected a TCP endpoint") };
     let (recorder, key) = (Recorder::in_front_of(address).await, *blake3::hash(b"a key").as_bytes());
     let customer_key = Some(CustomerKey(key));
     let client =

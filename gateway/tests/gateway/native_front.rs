@@ -127,7 +127,7 @@ async fn an_unknown_user_costs_the_same_time_as_a_wrong_proof() {
         times[times.len() / 2]
     });
     let ratio = wrong.as_secs_f64() / unknown.as_secs_f64();
-    assert!((0.25..4.0).contains(&ratio), "{wrong:?} against {unknown:?}");
+    assert!((0.25..4.0).contains(&ratio), "wrong proof: {wrong:?}, unknown user: {unknown:?}");
     listener.stop().await;
 }
 
@@ -249,11 +249,11 @@ async fn limits_are_enforced_and_rejected_puts_store_nothing() {
         else {
             panic!("stored")
         };
-        assert_ne!(next.remote.key, slot.remote.key, "a new key each time");
+        assert_ne!(next.remote.key, slot.remote.key, "each grant should have a new key");
         assert_eq!(
             raw.connection.write(source, slot.remote, Some(0)).await,
             Err(OperationError::RemoteAccess),
-            "the old grant is dead"
+            "the old grant should be revoked"
         );
         raw.assert_disconnected().await;
         // An immediate for a slot that is not there, and a slot whose bytes are cut off.
@@ -304,7 +304,7 @@ async fn limits_are_enforced_and_rejected_puts_store_nothing() {
             matches!(raw.receive().await, Some(ToClient::Reply { id: 5, result: Err(error), .. }) if error.code == "NoSuchKey")
         );
     }
-    assert_eq!(model.counts().0, 1, "one object: the one in a slot");
+    assert_eq!(model.counts().0, 1, "only the inline PUT should have stored an object");
     listener.wait_until_empty().await;
     listener.stop().await;
 }
@@ -329,7 +329,7 @@ async fn assert_isolation(providers: &[Provider]) {
             let raw = RawClient::log_in(&listener.endpoint(provider), user).await.unwrap();
             let into = raw.domain.pool().lease(64).await.unwrap();
             let read = raw.connection.read(into, Remote { bytes: 64, ..slot }).await;
-            assert!(matches!(read, Err(OperationError::RemoteAccess)), "nor is a slot ever readable");
+            assert!(matches!(read, Err(OperationError::RemoteAccess)), "a slot must never be readable");
         }
         assert!(victim.connection.is_connected());
     }
@@ -365,7 +365,7 @@ async fn random_keys(providers: &[Provider], attempts: usize) {
                 raw.connection.write(source.clone(), to, None).await != Err(OperationError::RemoteAccess),
             );
         }
-        assert_eq!(opened, 0, "{provider}: of {attempts} random keys");
+        assert_eq!(opened, 0, "{provider}: some of {attempts} random keys granted access");
         println!("{provider}: {attempts} random keys, {opened} opened anything");
     }
     listener.wait_until_empty().await;
@@ -422,7 +422,7 @@ async fn revoked_user_is_disconnected_within_a_second() {
         // Other tests may take the processors just then: one undisturbed round shows it.
         let started = Instant::now();
         while time_to_termination(change).await >= Duration::from_secs(1) {
-            assert!(started.elapsed() < Duration::from_secs(60), "it always takes longer than a second");
+            assert!(started.elapsed() < Duration::from_secs(60), "no round finished within a second");
         }
     }
 }

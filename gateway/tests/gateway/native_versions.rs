@@ -31,7 +31,7 @@ async fn listed(client: &Client, prefix: &str, limit: u64) -> Vec<(String, Strin
         assert!(page.entries.len() as u64 <= limit);
         for entry in page.entries {
             let VersionEntry::Version { key, version, is_latest, is_marker, .. } = entry else {
-                panic!("there is no delimiter")
+                panic!("unexpected common prefix without a delimiter")
             };
             all.push((key, version, is_latest, is_marker));
         }
@@ -99,7 +99,7 @@ async fn versions_are_written_read_listed_and_removed() {
     let client = fixture.client(Provider::Tcp).await;
     let stored =
         client.put_version(BUCKET, "old", &body(&client, b"old").await, &PutOptions::default()).await;
-    assert_eq!(stored.unwrap().1, None, "the bucket keeps no versions");
+    assert_eq!(stored.unwrap().1, None, "an unversioned bucket should return no version id");
     let enabled = "<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>";
     let enable = Call::new("PUT", "/bucket?versioning", ("root", "secret")).body(enabled);
     let response = enable.send(fixture.http).await;

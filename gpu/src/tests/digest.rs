@@ -14,7 +14,7 @@ struct Bytes(Vec<u8>);
 impl Memory for Bytes {
     fn vector(&mut self, address: u64) -> &mut [u8; 16] {
         let offset = (address - BASE) as usize;
-        assert!(offset.is_multiple_of(16), "a vector at {offset}");
+        assert!(offset.is_multiple_of(16), "unaligned vector at {offset}");
         (&mut self.0[offset..offset + 16]).try_into().unwrap()
     }
 }

@@ -93,7 +93,7 @@ impl Program {
             {
                 return value;
             }
-            assert!(text.starts_with('%'), "an operand {text:?}");
+            assert!(text.starts_with('%'), "unknown operand {text:?}");
             registers += 1;
             names.insert(text, Operand::Register(registers - 1));
             Operand::Register(registers - 1)
@@ -107,7 +107,7 @@ impl Program {
             };
             let guard = guard.map(|predicate| match predicate {
                 Operand::Register(register) => register,
-                other => panic!("a guard {other:?}"),
+                other => panic!("invalid guard {other:?}"),
             });
             let (opcode, rest) = line.split_once([' ', '\t']).unwrap_or((line, ""));
             let words = rest
@@ -122,7 +122,7 @@ impl Program {
                         match operand(base) {
                             Operand::Register(base) => Operand::Memory(base, offset),
                             Operand::Value(value) => Operand::Value(value.wrapping_add_signed(offset)),
-                            other => panic!("a place {place} at {other:?}"),
+                            other => panic!("invalid address {place} with base {other:?}"),
                         }
                     }
                     None => operand(word),
@@ -213,12 +213,12 @@ impl Program {
                     memory.vector(value(0)).copy_from_slice(&words);
                     continue;
                 }
-                other => panic!("an instruction {other}"),
+                other => panic!("unknown instruction {other}"),
             };
             let Operand::Register(target) = operands[0] else { panic!("{opcode} into {:?}", operands[0]) };
             registers[target] = result;
         }
-        panic!("a kernel without an end");
+        panic!("the kernel ended without ret");
     }
 }
 
@@ -240,7 +240,7 @@ fn parameter<const BYTES: usize>(parameters: &[&[u8]; 2], address: u64) -> [u8; 
 impl Memory for [Job<HostSlot>] {
     fn vector(&mut self, address: u64) -> &mut [u8; 16] {
         let (slot, offset) = (address / SLOT_ADDRESSES - 1, (address % SLOT_ADDRESSES) as usize);
-        assert!(offset.is_multiple_of(16), "a vector at {offset}");
+        assert!(offset.is_multiple_of(16), "unaligned vector at {offset}");
         (&mut self[slot as usize].slot.memory[offset..offset + 16]).try_into().unwrap()
     }
 }

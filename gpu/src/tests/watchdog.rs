@@ -151,7 +151,7 @@ fn check_rebuild(codec: &dyn Codec, shards: &Shards, lost: &[usize]) {
 fn wait_until(condition: impl Fn() -> bool) {
     let since = Instant::now();
     while !condition() {
-        assert!(since.elapsed() < Duration::from_secs(20), "it does not come");
+        assert!(since.elapsed() < Duration::from_secs(20), "timed out waiting for the condition");
         thread::sleep(Duration::from_millis(1));
     }
 }
@@ -293,7 +293,7 @@ fn selection_follows_measured_costs() {
         device_busy: Duration::from_micros(10),
     };
     choice.set_costs(Costs(vec![cost]));
-    assert!(choice.takes_whole_stripes(), "its pieces would be too short for the device");
+    assert!(choice.takes_whole_stripes(), "partial stripes would be too short for the device");
     check_encode(&choice, &shards).unwrap();
     check_encode(&choice, &stripe(4096, 6)).unwrap();
     check_rebuild(&choice, &shards, &[2]);

@@ -52,7 +52,7 @@ mod with_another_driver {
     fn must_return<T: Send + 'static>(call: impl FnOnce() -> T + Send + 'static) -> T {
         let (sender, response) = channel();
         thread::spawn(move || sender.send(call()));
-        response.recv_timeout(Duration::from_secs(120)).expect("it waits for the driver")
+        response.recv_timeout(Duration::from_secs(120)).expect("the call is blocked on the driver")
     }
 
     /// What hangs for ever need not be waited for longer.
@@ -76,7 +76,7 @@ mod with_another_driver {
         shorten_timeouts();
         for when in [When::Measured, When::Always] {
             let OpenError { reason, .. } =
-                must_return(move || Gpu::open(best(), when, 1)).expect_err("it is there");
+                must_return(move || Gpu::open(best(), when, 1)).expect_err("a hung driver must not open");
             let is_reported =
                 reason.starts_with("timed out after 6000 ms") && reason.contains("nvidia-persistenced");
             assert!(is_reported, "{reason}");
@@ -121,7 +121,7 @@ mod with_another_driver {
         let released = PathBuf::from(std::env::var_os("TENFOUR_TEST_RELEASED").unwrap());
         let since = Instant::now();
         while !released.exists() {
-            assert!(since.elapsed() < Duration::from_secs(120), "the context is kept");
+            assert!(since.elapsed() < Duration::from_secs(120), "the context was not released");
             thread::sleep(Duration::from_millis(5));
         }
         let data = [const { [7; 64] }; 10];

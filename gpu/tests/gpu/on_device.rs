@@ -11,7 +11,7 @@ use tenfour_gpu::{Gpu, When};
 type Shards = [Vec<u8>; 14];
 
 fn gpu() -> Gpu {
-    Gpu::open(best(), When::Always, 1).expect("these tests want a GPU")
+    Gpu::open(best(), When::Always, 1).expect("these tests need a GPU")
 }
 
 /// The counter of that name.

@@ -134,7 +134,7 @@ impl MockKeyService {
                 let (plaintext, wrapped) = self.generate(&context);
                 json!({ "Plaintext": plaintext, "CiphertextBlob": STANDARD.encode(wrapped) })
             }
-            (_, Some(_)) => panic!("an alias may name another key by now"),
+            (_, Some(_)) => panic!("Decrypt must not name a key, since an alias may have been reassigned"),
             (_, None) => match self.unwrap_key(body["CiphertextBlob"].as_str().unwrap(), &context) {
                 Some(plaintext) => json!({ "Plaintext": plaintext }),
                 None => return error("InvalidCiphertextException"),
@@ -195,7 +195,7 @@ async fn vault_wraps_keys_and_results_are_cached() {
     let (key, encryption) =
         generate_key(&keys, &kms_request("orders", Some("{\"a\":\"b\"}"), false)).await.unwrap();
     assert_eq!(unwrap_data_key(&keys, &encryption).await.unwrap(), key);
-    assert_eq!(service.requests.lock().len(), 1, "what it made is known");
+    assert_eq!(service.requests.lock().len(), 1, "a generated key should be cached");
     let other = gateway(&config);
     for _ in 0..3 {
         assert_eq!(unwrap_data_key(&other, &encryption).await.unwrap(), key);
@@ -221,7 +221,7 @@ async fn bucket_key_needs_one_request_for_many_objects() {
     let shared = kms_request("orders", None, true);
     let (first, second) =
         (generate_key(&keys, &shared).await.unwrap(), generate_key(&keys, &shared).await.unwrap());
-    assert_ne!(first.0, second.0, "each object has a key of its own");
+    assert_ne!(first.0, second.0, "each object should have its own data key");
     assert_eq!(service.requests.lock().len(), 1);
     generate_key(&keys, &kms_request("orders", None, false)).await.unwrap();
     generate_key(&keys, &kms_request("orders", None, false)).await.unwrap();
@@ -247,8 +247,12 @@ async fn renewed_token_is_reloaded_and_outage_fails_fast() {
     assert!(matches!(&error, KeyError::Unavailable(reason) if reason.contains("503")), "{error}");
     assert_eq!(service.requests.lock().len(), before + 3);
     assert_eq!(generate_key(&keys, &object).await.unwrap_err(), error);
-    assert_eq!(service.requests.lock().len(), before + 3, "it is left alone for a moment");
-    assert_eq!(unwrap_data_key(&keys, &known).await.unwrap(), key, "what is known needs nobody");
+    assert_eq!(service.requests.lock().len(), before + 3, "no request should be sent during the cooldown");
+    assert_eq!(
+        unwrap_data_key(&keys, &known).await.unwrap(),
+        key,
+        "a cached key should not need the service"
+    );
     *service.token.lock() = Some("t2".into());
     tokio::time::sleep(Duration::from_millis(1100)).await;
     generate_key(&keys, &object).await.unwrap();
@@ -308,7 +312,7 @@ async fn default_key_is_used_when_none_is_named() {
             ("orders", key)
         );
     }
-    assert_eq!(service.requests.lock().len(), 2, "objects with SSE-S3 share");
+    assert_eq!(service.requests.lock().len(), 2, "SSE-S3 objects should share a key");
 }
 
 #[tokio::test]
@@ -366,7 +370,7 @@ async fn works_with_real_vault() {
     let lines = BufReader::new(server.0.stdout.take().unwrap()).lines();
     // Kept, so that the server can go on writing.
     let mut lines = lines.map_while(Result::ok);
-    assert!(lines.any(|line| line.contains("Development mode")), "it has started");
+    assert!(lines.any(|line| line.contains("Development mode")), "vault did not start");
     let url = format!("http://127.0.0.1:{port}");
     let file = token(dir.path(), "root");
     let client = client::Client::new(&url, None, Duration::from_secs(10)).unwrap();

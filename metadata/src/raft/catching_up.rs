@@ -127,11 +127,11 @@ mod tests {
             |index, last| replicas.min_matched(&matching(&[(3, index)]), last, 0, Instant::now());
         assert_eq!(min_matched(10, 5_000), None);
         replicas.begin(3, 5_000);
-        assert_eq!(min_matched(10, 5_000), Some(5_000), "on its way");
+        assert_eq!(min_matched(10, 5_000), Some(5_000), "snapshot in transfer");
         assert_eq!(min_matched(5_000, 90_000), Some(5_000), "arrived");
         assert_eq!(min_matched(70_000, 90_000), Some(70_000));
         assert_eq!(min_matched(90_000, 90_001), None);
-        assert_eq!(min_matched(90_000, 200_000), None, "it is a follower like others again");
+        assert_eq!(min_matched(90_000, 200_000), None, "a caught-up replica is no longer tracked");
         replicas.begin(3, 200_000);
         replicas.begin(3, 300_000);
         assert_eq!(min_matched(90_000, 300_000), Some(300_000));
@@ -153,11 +153,15 @@ mod tests {
         };
         assert_eq!(min_matched([10, 10, 10], 0, start + hour), Some(5_000), "a snapshot may take long");
         assert_eq!(min_matched([5_000, 10, 10], 0, start + 2 * hour), Some(5_000));
-        assert_eq!(min_matched([5_000, 10, 10], 0, start + 3 * hour), Some(6_000), "the first is gone");
+        assert_eq!(
+            min_matched([5_000, 10, 10], 0, start + 3 * hour),
+            Some(6_000),
+            "the first replica has stalled"
+        );
         assert_eq!(
             min_matched([5_000, 10, 10], 6_500, start + 3 * hour),
             Some(7_000),
-            "the second needs too much"
+            "the second replica is too far behind"
         );
     }
 
@@ -170,7 +174,7 @@ mod tests {
         replicas.mark_interrupted(3, start + RESUME_TIMEOUT.scaled());
         assert_eq!(min_matched(start + RESUME_TIMEOUT.scaled()), Some(5_000));
         replicas.begin(3, 5_000);
-        assert_eq!(min_matched(start + 2 * RESUME_TIMEOUT.scaled()), Some(5_000), "it goes on");
+        assert_eq!(min_matched(start + 2 * RESUME_TIMEOUT.scaled()), Some(5_000), "the transfer has resumed");
         replicas.mark_interrupted(3, start);
         assert_eq!(min_matched(start + 2 * RESUME_TIMEOUT.scaled()), None);
     }
@@ -180,7 +184,11 @@ mod tests {
         let mut retention = LogRetention::default();
         (1..=10).for_each(|checkpoint| retention.record(checkpoint * 100, checkpoint * 1_000));
         assert_eq!(retention.retained_from(10_000, 20_000), 0);
-        assert_eq!(retention.retained_from(10_000, 4_000), 500, "the entries after it are no more than this");
+        assert_eq!(
+            retention.retained_from(10_000, 4_000),
+            500,
+            "the retained entries must fit in the free space"
+        );
         assert_eq!(retention.retained_from(12_500, 4_000), 800);
         assert_eq!(
             retention.retained_from(12_500, 0),

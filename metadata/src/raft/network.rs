@@ -511,7 +511,7 @@ mod tests {
             let option = RPCOption::new(TIMEOUT);
             client.full_snapshot(Vote::new(1, 1), snapshot, std::future::pending(), option).await.is_ok()
         };
-        assert!(!send(1).await, "the connection broke");
+        assert!(!send(1).await, "the interrupted transfer must fail");
         assert!(send(100).await);
         let received = received.lock();
         assert_eq!((received.started, &received.bytes), (1, &[[1; 10], [2; 10], [3; 10]].concat()));

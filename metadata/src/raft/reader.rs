@@ -246,7 +246,11 @@ mod tests {
         let mut next = async || frames.next().await.unwrap().map(|frame| (frame.id, frame.kind)).unwrap();
         let mut first = [next().await, next().await];
         first.sort_by_key(|(id, _)| *id);
-        assert_eq!(first, [(2, Kind::Done), (3, Kind::Busy)], "one waits, and there is no room for another");
+        assert_eq!(
+            first,
+            [(2, Kind::Done), (3, Kind::Busy)],
+            "the second background read must overflow the queue"
+        );
         drop(background);
         executor.serve_background(waiting).await;
         assert_eq!(next().await, (1, Kind::Done));
@@ -257,7 +261,7 @@ mod tests {
         background.try_send((Instant::now(), outcomes(5))).map_err(drop).unwrap();
         drop(background);
         executor.serve_background(waiting).await;
-        assert_eq!(next().await, (4, Kind::Busy), "nobody waits for it any more");
+        assert_eq!(next().await, (4, Kind::Busy), "an expired read must be rejected");
         assert_eq!(next().await, (5, Kind::Done));
     }
 }

@@ -137,7 +137,7 @@ impl StoppedReplica {
             command: IndexCommand::Fence { number, fence },
         };
         let fences: Vec<_> = fences.into_iter().map(fence).collect();
-        assert!(fences.len() >= 2, "that a split begins, and that the keys are divided");
+        assert!(fences.len() >= 2, "expected fences for the start of the split and for the division of keys");
         if progress == SplitProgress::Nothing {
             return self.database.persist().unwrap();
         }
@@ -261,5 +261,5 @@ fn publish_fails_if_staging_directory_is_missing() {
     fs::rename(&hidden, staging_dir(&dir)).unwrap();
     restored().publish().unwrap();
     assert!(dir.join("restored").exists());
-    restored().publish().expect("it is there already");
+    restored().publish().expect("publishing again must succeed");
 }

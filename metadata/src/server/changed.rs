@@ -107,6 +107,10 @@ mod tests {
         apply_cluster(&mut table, None, &register(3)).unwrap();
         apply_cluster(&mut table, None, &done(u64::MAX)).unwrap();
         let now = query_cluster(&table).unwrap();
-        assert_eq!(Changed::between(&known, &now, &table).unwrap(), all, "nobody knows any more what it was");
+        assert_eq!(
+            Changed::between(&known, &now, &table).unwrap(),
+            all,
+            "discarded fences must force a full decode"
+        );
     }
 }

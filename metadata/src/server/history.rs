@@ -111,7 +111,7 @@ mod tests {
             history.add_map(&map(epoch), &map(epoch));
         }
         for known in [40, 45, 49] {
-            let steps = history.map_since(Epoch(known)).expect("it is remembered");
+            let steps = history.map_since(Epoch(known)).expect("a recent epoch must be in the history");
             let steps = steps.iter().map(AsRef::as_ref);
             assert_eq!(MapDelta::apply_all(steps, &map(known)), Ok(map(50)));
         }
@@ -138,7 +138,8 @@ mod tests {
         for buckets in 500..510 {
             history.add_config(&config(buckets), &config(buckets + 1));
         }
-        let steps = history.config_since(ConfigVersion(505)).expect("it is remembered");
+        let steps =
+            history.config_since(ConfigVersion(505)).expect("a recent version must be in the history");
         let sent = postcard::to_stdvec(&steps).unwrap().len();
         assert!(sent < 5 * 200, "{sent} bytes for five buckets");
         let mut bytes = postcard::to_stdvec(&config(505)).unwrap();

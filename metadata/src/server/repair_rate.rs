@@ -65,9 +65,9 @@ mod tests {
         rate.sample(at(12), rebuilt(&[5_002_000, 7_000_000]));
         assert_eq!(rate.per_second(), None, "too short");
         rate.sample(at(14), rebuilt(&[5_002_000, 7_002_000]));
-        assert_eq!(rate.per_second(), Some(1000), "without the idle time before");
+        assert_eq!(rate.per_second(), Some(1000), "initial idle time is excluded");
         rate.sample(at(15), rebuilt(&[1000, 7_002_000]));
-        assert_eq!(rate.per_second(), Some(1000), "one that restarted");
+        assert_eq!(rate.per_second(), Some(1000), "a restarted node counts from zero");
         rate.sample(at(90), rebuilt(&[1000, 7_002_000]));
         assert_eq!(rate.per_second(), None, "long ago");
     }

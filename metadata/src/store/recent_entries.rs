@@ -104,7 +104,7 @@ mod tests {
         assert_eq!(newest.add_to(&mut run), Some(3..5));
         assert!(run.entries.is_empty());
         run.extend([entry(4)]);
-        assert!(run.entries.is_empty(), "it does not follow");
+        assert!(run.entries.is_empty(), "an entry after a gap is ignored");
         run.extend([entry(3), entry(4), entry(6)]);
         assert_eq!(newest.add_to(&mut run), None);
         let read: Vec<u64> = run.entries.iter().map(|entry| entry.log_id.index).collect();

@@ -342,7 +342,7 @@ mod tests {
         log.record(&(7..=7), &changes(&["a", "b"]));
         log.record(&(8..=12), &changes(&["c"]));
         assert_eq!(keys_since(&log, 4, 12), names(&["a", "b", "c", "photos/1", "photos/2"]));
-        assert_eq!(keys_since(&log, 3, 12), None, "what entry 4 changed was never noted");
+        assert_eq!(keys_since(&log, 3, 12), None, "entry 4 was never recorded");
         assert_eq!(keys_since(&log, 6, 7), names(&["a", "b"]));
         assert_eq!(keys_since(&log, 9, 12), names(&["c"]));
         assert_eq!(keys_since(&log, 9, 13), None);

@@ -39,7 +39,7 @@ mod tests {
         assert_eq!(waits(None, 0), 0);
         assert_eq!(waits(Some(None), 10), 0);
         assert_eq!(waits(Some(None), 70), 60);
-        assert_eq!(waits(Some(Some(7)), 80), 0, "one was written out, and another waits");
+        assert_eq!(waits(Some(Some(7)), 80), 0, "one was flushed, and another is waiting");
         assert_eq!(waits(Some(Some(7)), 380), 300);
         assert_eq!(waits(None, 381), 0);
         assert_eq!(waits(Some(Some(7)), 400), 0);

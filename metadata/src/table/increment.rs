@@ -119,7 +119,7 @@ mod tests {
                             restored.install(&mut &*rows_of(&store)).unwrap();
                         }
                         Some(since) => {
-                            let changed = store.changed(since, entry).unwrap().expect("all is noted");
+                            let changed = store.changed(since, entry).unwrap().expect("all entries are recorded");
                             let written = write_runs(&*store.freeze().unwrap(), &changed, &mut stream, run_bytes).unwrap();
                             let read = read_increment(&mut &*stream, &mut |changes| restored.commit(changes)).unwrap();
                             prop_assert_eq!(written, read);

@@ -203,7 +203,7 @@ fn killed_fjall_store_recovers_to_commit_since_checkpoint() {
             assert!((checkpoint..=number).contains(&applied), "{applied} after {checkpoint}");
             assert!(
                 reopened.read(|table| Ok(bytes_of(table))).unwrap() == states[&applied],
-                "wholly commit {applied}"
+                "the state is exactly that of commit {applied}"
             );
             // The log is replayed from there, and the result is the same as if nothing had happened.
             for replayed in applied + 1..=number {
@@ -214,7 +214,7 @@ fn killed_fjall_store_recovers_to_commit_since_checkpoint() {
         }
     }
     assert_eq!(seen.len(), 8);
-    assert!(seen.iter().any(|&lost| lost > 0), "something was lost, or the test shows nothing: {seen:?}");
+    assert!(seen.iter().any(|&lost| lost > 0), "the test needs at least one lost commit: {seen:?}");
 }
 
 #[test]
@@ -318,11 +318,11 @@ fn memtables_are_flushed_despite_busy_worker() {
             let _ = done.send(());
         }
     });
-    is_done.recv_timeout(Duration::from_secs(100)).expect("the commits are taken");
+    is_done.recv_timeout(Duration::from_secs(100)).expect("the commits should not block");
     writer.join().unwrap();
     let (started, mut waits) = (Instant::now(), Duration::MAX);
     while waits > Duration::ZERO || store.unwritten_bytes() > 9 << 20 {
-        assert!(started.elapsed() < Duration::from_secs(100), "not written out for {waits:?}");
+        assert!(started.elapsed() < Duration::from_secs(100), "not flushed for {waits:?}");
         waits = store.flush_wait(Instant::now());
         std::thread::sleep(Duration::from_millis(10));
     }
@@ -380,20 +380,21 @@ fn a_damaged_table_is_noticed_remembered_and_replaced() {
     drop(store);
     damage(dir.path(), Space::Stripes);
     let store = FjallStore::open(dir.path()).unwrap();
-    assert_eq!(store.damage(), None, "nobody has read it yet");
+    assert_eq!(store.damage(), None, "the damaged table has not been read yet");
     assert_eq!(store.read(|table| Ok(rows(table, Space::Objects, &[]).len())).unwrap(), 200);
     let key = [6u32.to_be_bytes(), 0u32.to_be_bytes()].concat();
     let read = |store: &FjallStore| store.read(|table| table.get(Space::Stripes, &key));
     assert!(matches!(read(&store), Err(TableError::Damaged(_))), "{:?}", read(&store));
     let reason = store.damage().unwrap();
     drop(store);
-    assert_eq!(FjallStore::open(dir.path()).unwrap().damage(), Some(reason), "the next start knows");
+    assert_eq!(
+        FjallStore::open(dir.path()).unwrap().damage(),
+        Some(reason),
+        "the damage is remembered after a restart"
+    );
 
     FjallStore::replace(dir.path(), &mut &bytes[..bytes.len() / 2]).unwrap_err();
-    assert!(
-        FjallStore::open(dir.path()).unwrap().damage().is_some(),
-        "what did not arrive whole changes nothing"
-    );
+    assert!(FjallStore::open(dir.path()).unwrap().damage().is_some(), "a truncated snapshot changes nothing");
     FjallStore::replace(dir.path(), &mut bytes.as_slice()).unwrap();
     let store = FjallStore::open(dir.path()).unwrap();
     assert_eq!(store.damage(), None);
@@ -433,7 +434,7 @@ fn journal_damage_before_flushed_data_is_not_treated_as_torn() {
     store.commit(row_in_each(&[Space::State], 9, 9_000_000)).unwrap();
     let started = Instant::now();
     while store.unwritten_bytes() > 1 << 20 {
-        assert!(started.elapsed() < Duration::from_secs(100), "it is not written out");
+        assert!(started.elapsed() < Duration::from_secs(100), "the memtable was not flushed");
         std::thread::sleep(Duration::from_millis(10));
     }
     drop(store);
@@ -453,7 +454,10 @@ fn journal_damage_before_flushed_data_is_not_treated_as_torn() {
         std::fs::write(image.join("gen-1/0.jnl"), rotten).unwrap();
         let reason = FjallStore::open(&image).unwrap().damage();
         assert!(reason.is_some_and(|reason| reason.contains("rows are missing")), "at {at}");
-        assert!(FjallStore::open(&image).unwrap().damage().is_some(), "the next start knows");
+        assert!(
+            FjallStore::open(&image).unwrap().damage().is_some(),
+            "the damage is remembered after a restart"
+        );
     }
 }
 
@@ -480,7 +484,7 @@ fn table_shrinks_after_half_is_deleted() {
     let wait_for_flush = || {
         let started = Instant::now();
         while store.unwritten_bytes() > 1 << 20 {
-            assert!(started.elapsed() < Duration::from_secs(100), "it is not written out");
+            assert!(started.elapsed() < Duration::from_secs(100), "the memtable was not flushed");
             std::thread::sleep(Duration::from_millis(10));
         }
     };
@@ -511,7 +515,7 @@ fn table_shrinks_after_half_is_deleted() {
     drop(view);
     let thresholds = CompactionThresholds { tombstones: 1000, level_bytes: 1 << 20, free_bytes: 1 << 30 };
     let full = CompactionThresholds { free_bytes: 1 << 20, ..thresholds };
-    assert!(!store.compact_deleted(&full).unwrap(), "the disk has no room for old and new");
+    assert!(!store.compact_deleted(&full).unwrap(), "not enough free space for the merge");
     let (started, mut merged, mut idle_rounds) = (Instant::now(), 0, 0);
     // Nothing is merged either while fjall is at it.
     while idle_rounds < 20 {
@@ -521,7 +525,7 @@ fn table_shrinks_after_half_is_deleted() {
             idle_rounds += 1;
             std::thread::sleep(Duration::from_millis(20));
         }
-        assert!(started.elapsed() < Duration::from_secs(100), "it has no end");
+        assert!(started.elapsed() < Duration::from_secs(100), "compaction does not finish");
     }
     assert!(merged > 0);
     assert!(store.read(|table| Ok(rows(table, Space::Objects, &[]))).unwrap() == before);

@@ -61,7 +61,7 @@ async fn lost_cluster_is_not_bootstrapped_again_automatically() {
     let (markers, started) = ([1, 2, 3].map(|id| cluster.bootstrap_markers(id)), Instant::now());
     let is_complete = |marker| std::fs::read_to_string(marker).is_ok_and(|text| text.ends_with('\n'));
     while !markers.iter().flatten().all(is_complete) {
-        assert!(started.elapsed() < TIMEOUT, "it is not noted everywhere that the cluster is founded");
+        assert!(started.elapsed() < TIMEOUT, "not all bootstrap markers were written");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     cluster.stop_all().await;
@@ -72,7 +72,7 @@ async fn lost_cluster_is_not_bootstrapped_again_automatically() {
     // Nobody is told to begin a cluster any more: all say what has happened, and none is ready.
     let all = [1, 2, 3].map(|id| MetadataServer::start(cluster.config(id)));
     for rejected in futures::future::join_all(all).await {
-        let error = rejected.err().expect("a replica is ready that has lost everything");
+        let error = rejected.err().expect("a replica started although it lost all its data");
         assert!(matches!(&error, StartError::AlreadyBootstrapped { .. }), "{error}");
     }
 

@@ -88,7 +88,7 @@ async fn returning_replica_catches_up_and_clients_keep_entries() {
     let after = retry_until_decided(async || metadata.refresh_config().await).await;
     assert!(
         std::ptr::eq(&before.identities.documents["m/7"], &after.identities.documents["m/7"]),
-        "it was sent again"
+        "an unchanged entry was sent again"
     );
     assert!(after == cluster.connect().await.config() && after.identities.documents.len() == 26);
 }

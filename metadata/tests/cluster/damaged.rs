@@ -101,7 +101,7 @@ async fn leader_with_damaged_table_steps_down() {
         if leader == 3 {
             break;
         }
-        assert!(Instant::now() < deadline, "the third one does not come to lead");
+        assert!(Instant::now() < deadline, "replica 3 did not become the leader");
         cluster.stop(leader).await;
         while leader_of(&writer.metadata, group).await == leader {
             tokio::time::sleep(Duration::from_millis(50)).await;

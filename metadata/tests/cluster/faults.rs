@@ -117,7 +117,7 @@ async fn partitioned_leader_serves_no_reads_or_writes() {
 
     // Nodes that stayed with it would be called down by the one that leads now.
     while only_old.heartbeat(Heartbeat::default()).await.is_ok() {
-        assert!(Instant::now() < deadline, "it still takes heartbeats");
+        assert!(Instant::now() < deadline, "the old leader still accepts heartbeats");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
 

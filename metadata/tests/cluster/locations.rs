@@ -69,7 +69,7 @@ async fn group_moves_and_returns_under_load_without_leftovers() {
     let tables = cluster.dir(leader).join("group-2");
     let started = Instant::now();
     while tables.exists() {
-        assert!(started.elapsed() < TIMEOUT, "its folder is still there");
+        assert!(started.elapsed() < TIMEOUT, "the group's directory was not removed");
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     // One that has let go of a group knows that also after it has started again.

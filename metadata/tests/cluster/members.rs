@@ -46,7 +46,7 @@ async fn replica_catches_up_despite_purge_during_snapshot() {
     cluster.start_one(3).await.unwrap();
     let deadline = Instant::now() + TIMEOUT;
     while !has_caught_up(&status_of(&writer.metadata).await, 3) {
-        assert!(Instant::now() < deadline, "it needs one snapshot after the other");
+        assert!(Instant::now() < deadline, "the replica keeps needing new snapshots");
         let started = *cluster.snapshots.started.borrow();
         if started > *cluster.snapshots.allowed.borrow() {
             let before = status_of(&writer.metadata).await;
@@ -107,7 +107,7 @@ async fn replicas_with_lost_stores_rejoin_and_last_original_can_leave() {
     let find = || std::fs::read(&file).unwrap().windows(10).position(|window| window == b"the newest");
     let deadline = Instant::now() + TIMEOUT;
     while find().is_none() {
-        assert!(Instant::now() < deadline, "the entry does not come to the replica's log");
+        assert!(Instant::now() < deadline, "the entry did not reach the replica's log");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     cluster.stop(2).await;
@@ -116,7 +116,7 @@ async fn replicas_with_lost_stores_rejoin_and_last_original_can_leave() {
     std::fs::write(&file, bytes).unwrap();
     cluster.start_one(2).await.unwrap();
     wait_for_voters(&mut cluster, &writer.metadata, &[1, 4, 5]).await;
-    assert!(cluster.dir(2).join("lost/log/db").exists(), "what was left is kept");
+    assert!(cluster.dir(2).join("lost/log/db").exists(), "the damaged store is kept");
 
     // Started again, it is who it has become.
     cluster.stop(2).await;
@@ -199,7 +199,7 @@ async fn client_survives_migration_of_all_replicas() {
         writer.metadata.cluster(change).await.unwrap().unwrap();
         let deadline = Instant::now() + TIMEOUT;
         while !writer.metadata.config().users.contains_key(&access_key) {
-            assert!(Instant::now() < deadline, "the handle does not follow");
+            assert!(Instant::now() < deadline, "the client did not see the change");
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
         cluster.stop(old).await;
@@ -270,7 +270,7 @@ async fn rejoin_succeeds_if_lost_member_is_removed_meanwhile() {
         if status.group(MetaGroupId(0)).is_some_and(|view| view.voters == [1, 2, 4]) {
             break;
         }
-        assert!(Instant::now() < deadline, "group 0 does not let it in: {status:?}");
+        assert!(Instant::now() < deadline, "it did not become a voter of group 0: {status:?}");
         cluster.snapshots.allowed.send_replace(started);
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
@@ -333,7 +333,7 @@ async fn assert_repeat_is_noop(metadata: &Metadata, id: u64, address: SocketAddr
             return;
         }
     }
-    panic!("each time something is written");
+    panic!("every repeated add_replica wrote to the log");
 }
 
 /// Waits until exactly these vote in every group.

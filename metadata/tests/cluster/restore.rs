@@ -147,16 +147,16 @@ async fn cluster_is_restored_from_backup_after_losing_all_replicas() {
     };
     assert!(
         matches!(run_restore(false).await.unwrap(), Err(RestoreError::Occupied(_))),
-        "replicas are there"
+        "the directories are occupied"
     );
-    let staged = resume(&in_place).unwrap().expect("the new ones wait beside them");
+    let staged = resume(&in_place).unwrap().expect("the restored replicas are staged next to them");
     assert_eq!(staged.occupied_dirs().unwrap().len(), 3);
     drop(staged);
     for id in 1..=3 {
         std::fs::remove_dir_all(cluster.dir(id)).unwrap();
     }
     assert!(matches!(run_restore(true).await.unwrap(), Err(RestoreError::Backup { group: 2, .. })));
-    assert!(!cluster.dir(1).exists(), "nothing is there before everything is");
+    assert!(!cluster.dir(1).exists(), "a failed restore publishes nothing");
     run_restore(false).await.unwrap().unwrap();
 
     cluster.start_all(true).await;
@@ -194,7 +194,7 @@ async fn cluster_is_restored_from_backup_after_losing_all_replicas() {
         let old = writer.put(writer.lease.command().id(), "key-1", 7, Precondition::None);
         match metadata.commit(writer.group("key-1"), old).await.unwrap() {
             Err(error) => break assert_eq!(error, IndexRejection::LeaseEnded),
-            Ok(_) => assert!(Instant::now() < deadline, "a lease from before is still taken"),
+            Ok(_) => assert!(Instant::now() < deadline, "an old lease is still accepted"),
         }
     }
     let writer = Writer::new(metadata.clone()).await;
@@ -204,7 +204,7 @@ async fn cluster_is_restored_from_backup_after_losing_all_replicas() {
     assert_eq!(
         metadata.cluster(ClusterCommand::BeginBackup { after: 6 }).await.unwrap(),
         Ok(ClusterDone::Backup(7)),
-        "the number of no backup is used again"
+        "backup numbers are never reused"
     );
     // All replicas go on, none had to be told anything.
     cluster.stop(2).await;
@@ -237,10 +237,10 @@ async fn incremental_chain_restores_any_point_across_failovers() {
         let before = backups.last().unwrap();
         let since = log_positions(&before.catalogue);
         let exports =
-            writer.metadata.export_since(&since).await.unwrap().expect("somebody knows what changed");
+            writer.metadata.export_since(&since).await.unwrap().expect("a replica has the change log");
         let (catalogue, increments) = store(exports, number).await;
         let length = |snapshots: &[Vec<u8>]| snapshots.iter().skip(1).map(Vec::len).sum::<usize>();
-        assert!(length(&increments) < length(&stored[&1]), "it has what changed");
+        assert!(length(&increments) < length(&stored[&1]), "an increment has only the changes");
         stored.insert(number, increments);
         let after = before.catalogue.number;
         backups.push(Backup { catalogue, series: 7, parent: after, since: since.into_iter().collect() });
@@ -248,7 +248,7 @@ async fn incremental_chain_restores_any_point_across_failovers() {
     writer.metadata.trim_change_logs(&log_positions(&backups[3].catalogue)).await;
     assert!(
         writer.metadata.export_since(&LogPositions::new()).await.unwrap().is_none(),
-        "groups that it does not name"
+        "no increment without a position for every group"
     );
     cluster.stop_all().await;
 

@@ -81,7 +81,7 @@ async fn replica_with_writes_that_the_majority_lost_stops_instead_of_diverging()
     cluster.stop(1).await;
     cluster.start_together(&[2, 3], false).await;
     drop(cluster.connect().await);
-    assert_eq!(writer.tag("key-49").await, None, "nobody who runs can know of it");
+    assert_eq!(writer.tag("key-49").await, None, "no running replica has the write");
     cluster.start_one(1).await.unwrap();
     let reason = tokio::time::timeout(TIMEOUT, cluster.servers[&1].fatal()).await.unwrap();
     assert!(reason.contains("restore-metadata --from-replica"), "{reason}");

@@ -188,8 +188,8 @@ async fn silent_node_is_marked_down_and_up_on_heartbeat() {
         false
     };
     assert!(becomes(NodeState::Up, true).await);
-    assert!(becomes(NodeState::Down, false).await, "a silent node stays up");
-    assert!(becomes(NodeState::Up, true).await, "a node that is heard stays down");
+    assert!(becomes(NodeState::Down, false).await, "a silent node was not marked down");
+    assert!(becomes(NodeState::Up, true).await, "a node with heartbeats was not marked up");
     // One that registers again is up at once, and is not judged by when it was heard of before.
     assert!(becomes(NodeState::Down, false).await);
     loop {
@@ -241,7 +241,7 @@ async fn cluster_time_follows_majority_and_is_committed_only_when_needed() {
     let deadline = Instant::now() + TIMEOUT;
     for group in groups {
         while time(group).await == 0 {
-            assert!(Instant::now() < deadline, "nobody says what time it is");
+            assert!(Instant::now() < deadline, "the cluster time was not committed");
             heartbeat().await;
         }
         assert!((right_ms..right_ms + 120_000).contains(&time(group).await));
@@ -374,7 +374,7 @@ async fn command_size_is_limited_to_entry_size() {
         if status.replicas.iter().all(|(_, replica)| replica.groups.iter().any(has_all)) {
             return;
         }
-        assert!(Instant::now() < deadline, "not all replicas take them: {status:?}");
+        assert!(Instant::now() < deadline, "the entries did not reach all replicas: {status:?}");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }

@@ -113,7 +113,7 @@ mod tests {
 
     #[test]
     fn ring_is_disabled_without_read_opcode() {
-        assert!(!can_read(&Probe::new()), "as a kernel answers that knows no operation");
+        assert!(!can_read(&Probe::new()), "an empty probe supports no operation");
         // Where there are rings at all: a sandbox may refuse them.
         if let Ok(ring) = IoUring::new(1) {
             let mut probe = Probe::new();

@@ -172,7 +172,7 @@ mod tests {
         assert_eq!(
             needed(&stripe(1, &[(5, 9), (6, 3)])),
             [(5, 5, Some(9))],
-            "what lies here and belongs elsewhere is not"
+            "a shard stored here whose home is elsewhere is not needed"
         );
         assert_eq!(needed(&stripe(0, &[(3, 9)])), [(3, 3, Some(9))]);
         assert_eq!(needed(&stripe(9, &[(3, 9)])), [], "a row that the map does not know");
@@ -180,7 +180,11 @@ mod tests {
         narrow.groups[1].slots[..5].iter_mut().for_each(|slot| slot.target = TargetId(5));
         let spread: Vec<_> = (0..5).map(|index| (index, index as u32)).collect();
         let of_narrow = Assignment::new(&narrow, std::iter::once(TargetId(5)));
-        assert_eq!(of_narrow.needed(&stripe(1, &spread)), [], "it would be on fewer nodes");
+        assert_eq!(
+            of_narrow.needed(&stripe(1, &spread)),
+            [],
+            "moving the shards home would put the stripe on fewer nodes"
+        );
         let five = ShardIndex::new(5).unwrap();
         let override_target = |group, index| StripeSelector::OverrideFrom(GroupId(group), index);
         assert_eq!(
@@ -204,16 +208,16 @@ mod tests {
         failed.add(&lost, three);
         let assignment = Assignment::new(&map, std::iter::once(TargetId(3))).skipping(&failed);
         assert_eq!([&lost, &later].map(|row| assignment.needed(row).len()), [0, 1]);
-        assert!(assignment.moving().is_empty(), "it is not called whole");
+        assert!(assignment.moving().is_empty(), "a skipped slot is not reported as complete");
         let override_target = |group| StripeSelector::OverrideFrom(GroupId(group), three);
         assert_eq!(
             assignment.selectors(),
             [override_target(0), override_target(1)],
-            "its other copies are not looked at"
+            "the slot's other copies are not scanned"
         );
         let mut newer = map.clone();
         newer.targets.get_mut(&TargetId(14)).unwrap().state = TargetState::Poisoned;
-        assert!(!assignment.misses_losses_in(&newer), "it is known");
+        assert!(!assignment.misses_losses_in(&newer), "the loss is already known");
     }
 
     #[test]
@@ -224,9 +228,12 @@ mod tests {
         let assignment = Assignment::new(&old, std::iter::once(TargetId(3)));
         map.targets.get_mut(&TargetId(14)).unwrap().state = TargetState::Poisoned;
         map.groups[1].slots[4].sources = vec![TargetId(14)];
-        assert!(!assignment.misses_losses_in(&map), "it is at it already, and the other one is not its own");
+        assert!(
+            !assignment.misses_losses_in(&map),
+            "one slot is already being repaired, and the other is not local"
+        );
         map.groups[1].slots[3].sources = vec![TargetId(13)];
-        assert!(!assignment.misses_losses_in(&map), "it merely moves");
+        assert!(!assignment.misses_losses_in(&map), "a move is not a loss");
         map.nodes.get_mut(&NodeId(13)).unwrap().state = NodeState::Out;
         assert!(assignment.misses_losses_in(&map));
         map.nodes.get_mut(&NodeId(13)).unwrap().state = NodeState::Up;

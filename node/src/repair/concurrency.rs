@@ -132,9 +132,9 @@ mod tests {
         rebuild(&mut concurrency, 1, 50);
         assert_eq!(concurrency.limit_for(5), 60);
         rebuild(&mut concurrency, 12, 150);
-        assert_eq!(concurrency.limit_for(5), 12 * MAX_STRIPES_PER_DISK, "nobody else needs the disks");
+        assert_eq!(concurrency.limit_for(5), 12 * MAX_STRIPES_PER_DISK, "the disks are otherwise idle");
         rebuild(&mut concurrency, 20, 400);
-        assert_eq!(concurrency.limit_for(5), 12, "clients do, and each disk still has something to do");
+        assert_eq!(concurrency.limit_for(5), 12, "under client load, one stripe per disk remains");
         assert_eq!([3, 2, 1, 0].map(|rank| concurrency.limit_for(rank)), [24, 288, 288, 288]);
         rebuild(&mut concurrency, 1, 60);
         assert_eq!(concurrency.limit_for(5), 15);
@@ -148,9 +148,9 @@ mod tests {
         assert!(can_start(7, 1 << 20) && !can_start(8, 1 << 20));
         assert!(
             can_start(MAX_STRIPES_FLOOR - 1, 64 << 10) && !can_start(MAX_STRIPES_FLOOR, 64 << 10),
-            "small ones by their number"
+            "small shards are limited by count"
         );
-        assert!(can_start(0, 1 << 30), "one always goes on");
+        assert!(can_start(0, 1 << 30), "one stripe may always start");
         assert!(ConcurrencyLimit::new(12, true).can_start(5, 95, 96 << 20));
     }
 

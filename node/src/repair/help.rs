@@ -223,7 +223,10 @@ mod tests {
         };
         assert_eq!(loads(Level(3), 0), [0, 1, 2, 3, 5, 6, 7, 8, 10, 11, 12, 13]);
         assert_eq!(loads(Level(3), 2)[..3], [2, 3, 5]);
-        assert!((0..3).all(|level| loads(Level(level), 0).is_empty()), "they would break the connection");
+        assert!(
+            (0..3).all(|level| loads(Level(level), 0).is_empty()),
+            "older nodes would close the connection"
+        );
     }
 
     #[test]
@@ -232,17 +235,17 @@ mod tests {
         let pick_at = |nodes: &[u32], now| {
             let mut nodes: Vec<NodeId> = nodes.iter().copied().map(NodeId).collect();
             let guard = loads.least_busy(&mut nodes, now).unwrap();
-            assert!(!nodes.contains(&guard.node), "it is not asked twice");
+            assert!(!nodes.contains(&guard.node), "a helper is not tried twice");
             guard
         };
         let guard = |nodes: &[u32]| pick_at(nodes, started);
         let (first, second) = (guard(&[4, 5, 6]), guard(&[4, 5, 6]));
         assert_eq!((first.node, second.node), (NodeId(4), NodeId(5)));
-        assert_eq!(guard(&[5, 4]).node, NodeId(5), "both have one");
+        assert_eq!(guard(&[5, 4]).node, NodeId(5), "equal load: the first is chosen");
         drop(first);
-        assert_eq!(guard(&[5, 6, 4]).node, NodeId(4), "it has what it takes already");
+        assert_eq!(guard(&[5, 6, 4]).node, NodeId(4), "a known helper already has memory and connections");
         guard(&[4]).mark_rejected(started);
-        assert_eq!(guard(&[4, 5]).node, NodeId(5), "rather one that is busy");
+        assert_eq!(guard(&[4, 5]).node, NodeId(5), "a busy helper is preferred to one that rejected");
         assert_eq!(pick_at(&[5, 4], started + REJECTION_BACKOFF).node, NodeId(4));
         assert!(loads.least_busy(&mut Vec::new(), started).is_none());
     }

@@ -110,12 +110,16 @@ mod tests {
             now += backoff;
         }
         fails(same.clone(), now);
-        assert_eq!(skipped(&conditions(1, &[]), now), 1, "another disk that is full changes nothing");
-        assert_eq!(skipped(&conditions(1, &[7, 8]), now), 0, "one has room again");
+        assert_eq!(skipped(&conditions(1, &[]), now), 1, "another disk filling up does not trigger a retry");
+        assert_eq!(skipped(&conditions(1, &[7, 8]), now), 0, "a disk with free space triggers a retry");
         let newer = conditions(2, &[7]);
         assert_eq!(skipped(&newer, now), 0);
         fails(newer.clone(), now);
-        assert_eq!((skipped(&newer, now + 4), skipped(&newer, now + 5)), (1, 0), "it begins anew");
+        assert_eq!(
+            (skipped(&newer, now + 4), skipped(&newer, now + 5)),
+            (1, 0),
+            "a new epoch resets the backoff"
+        );
         fails(newer.clone(), now);
         postponed.record(newer.clone(), FailedShards::default(), after(now));
         assert_eq!(skipped(&newer, now), 0);

@@ -103,6 +103,6 @@ mod tests {
         assert_eq!((progress.bytes_read, progress.bytes_to_read, progress.missing), (10, 40, 1));
         let without = counters.progress(3, |target| target == TargetId(1));
         assert_eq!((without.fulfilled, without.running, without.ended_seconds_ago), (3, 0, Some(0)));
-        assert_eq!(without.missing, 1, "what was found on a target that is lost was found");
+        assert_eq!(without.missing, 1, "findings on a lost target still count");
     }
 }

@@ -164,7 +164,7 @@ mod tests {
         state.begin(0, 1);
         state.uptime_s = 90_000;
         assert!(!state.is_due(FIRST, 0, day), "it is still running");
-        assert!(state.is_due(FIRST, 1, None), "a wish is for all that is there now: the cycle starts over");
+        assert!(state.is_due(FIRST, 1, None), "a request covers all current data, so the cycle restarts");
         state.begin(1, 1);
         assert!(state.is_requested() && !state.is_due(FIRST, 1, day));
         state.end();

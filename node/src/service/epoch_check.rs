@@ -147,7 +147,7 @@ mod tests {
     fn only_a_moved_slot_makes_older_sender_stale() {
         let (epoch_check, mut map) = (EpochCheck::new(NodeId(1)), cluster(14));
         epoch_check.set_map(&Arc::new(map.clone()));
-        assert_eq!(epoch_check.admit(OURS, Epoch(1)), Ok(()), "nothing is known to have left");
+        assert_eq!(epoch_check.admit(OURS, Epoch(1)), Ok(()), "no slot is known to have moved");
         advance_epoch(&epoch_check, &mut map, |map| {
             map.nodes.get_mut(&NodeId(7)).unwrap().state = NodeState::Down
         });
@@ -169,7 +169,7 @@ mod tests {
         assert_eq!((explained(7), explained(8)), (ShardError::StaleEpoch, ShardError::UnknownTarget));
         assert_eq!(epoch_check.explain(ShardError::Damaged, OURS, Epoch(1)), ShardError::Damaged);
         epoch_check.set_map(&Arc::new(cluster(3)));
-        assert_eq!(epoch_check.epoch(), Epoch(8), "an older map is none");
+        assert_eq!(epoch_check.epoch(), Epoch(8), "an older map is ignored");
         // Restarted, it finds in the map what is still moving.
         let restarted = EpochCheck::new(NodeId(1));
         restarted.set_map(&Arc::new(map));
@@ -193,6 +193,6 @@ mod tests {
             map.targets.get_mut(&OURS).unwrap().state = TargetState::Up;
             map.nodes.get_mut(&NodeId(1)).unwrap().state = NodeState::Out;
         });
-        assert!(!epoch_check.serves(OURS), "with its node");
+        assert!(!epoch_check.serves(OURS), "a target is out if its node is");
     }
 }

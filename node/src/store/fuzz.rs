@@ -325,7 +325,7 @@ mod tests {
     fn only_intact_records_verify() {
         let seeds = [("first", shard(0, 0, 3)), ("last", shard(13, 7, u64::MAX))];
         replay("node_record", record, &seeds);
-        assert!(!record(&tombstones(2, 3)), "a tombstone is no shard");
+        assert!(!record(&tombstones(2, 3)), "a tombstone must not verify as a shard");
     }
 
     #[test]

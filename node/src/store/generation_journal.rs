@@ -167,11 +167,11 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let disk = FaultyDisk::new(dir.path());
         let mut engine = disk.engine().unwrap();
-        assert_eq!(segments_since(&disk, 1), None, "there is none");
+        assert_eq!(segments_since(&disk, 1), None, "no journal exists");
         let mut journal = GenerationJournal::open(&disk, &mut engine, &header(40)).unwrap();
-        assert_eq!(segments_since(&disk, 40), None, "what came before it was made is not known");
+        assert_eq!(segments_since(&disk, 40), None, "generations before the journal's creation are unknown");
         assert_eq!(segments_since(&disk, 41), Some(vec![0]));
-        assert_eq!(segments_since(&disk, 42), None, "of a checkpoint that is ahead of it nothing is known");
+        assert_eq!(segments_since(&disk, 42), None, "a checkpoint ahead of the journal is not covered");
         (41..=44).for_each(|order| journal.record(&mut engine, &header(order)).unwrap());
         let disk = disk.after_power_cut(0, dir.path());
         let mut engine = disk.engine().unwrap();
@@ -180,9 +180,13 @@ mod tests {
             (Some(vec![4]), Some(vec![2, 3, 4]))
         );
         let mut journal = GenerationJournal::open(&disk, &mut engine, &header(44)).unwrap();
-        assert_eq!(segments_since(&disk, 41), Some(vec![0, 1, 2, 3, 4]), "it goes on");
+        assert_eq!(
+            segments_since(&disk, 41),
+            Some(vec![0, 1, 2, 3, 4]),
+            "the journal continues after reopening"
+        );
         (45..45 + RING_ENTRIES as u64).for_each(|order| journal.record(&mut engine, &header(order)).unwrap());
-        assert_eq!(segments_since(&disk, 45), None, "the ring has come round");
+        assert_eq!(segments_since(&disk, 45), None, "the ring has wrapped around");
         assert_eq!(segments_since(&disk, 46).map(|all| all.len()), Some(10));
         // As after an earlier version, which began a life and did not say so.
         drop(GenerationJournal::open(&disk, &mut engine, &header(2000)).unwrap());

@@ -167,16 +167,16 @@ mod tests {
         };
         let hour = Duration::from_secs(3600);
         push(60, 0);
-        assert!(!queue.was_used(hour), "nobody is in a hurry");
+        assert!(!queue.was_used(hour), "background jobs do not count as use");
         push(0, 40);
         assert!(queue.was_used(Duration::ZERO));
         let started = Instant::now();
         assert_eq!(
             (take(started), take(started)),
             ((32, 8), (8, 7)),
-            "the more wait, the more are taken along"
+            "the background share grows with the backlog"
         );
-        assert_eq!(take(started), (0, 6), "others may follow");
+        assert_eq!(take(started), (0, 6), "the queue still counts as busy");
         assert_eq!(take(started + BUSY_WINDOW), (0, BACKGROUND_BATCH_MAX));
         push(0, 1);
         while queue.len() > 1 {
@@ -210,7 +210,10 @@ mod tests {
         assert!(queue.push(3).is_ok());
         queue.close();
         let mut taken = Vec::new();
-        assert!(queue.take(&mut taken, 32) && queue.take(&mut taken, 32), "what is in it is still done");
+        assert!(
+            queue.take(&mut taken, 32) && queue.take(&mut taken, 32),
+            "queued jobs are still taken after close"
+        );
         taken.sort_unstable();
         assert_eq!((taken, queue.take(&mut Vec::new(), 32)), (vec![0, 1, 3], false));
     }

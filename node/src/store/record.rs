@@ -267,7 +267,7 @@ mod tests {
             let entries: Vec<_> = (0..count as u64).map(tombstone).collect();
             let mut block = write_tombstones(&entries);
             prop_assert_eq!(read_tombstones(&block), Some(entries));
-            prop_assert!(ShardHeader::read(&block, crc64).is_err(), "a tombstone is no shard");
+            prop_assert!(ShardHeader::read(&block, crc64).is_err(), "a tombstone must not decode as a shard");
             let at = 64 + at % (64 + count * ENTRY_BYTES);
             block[at] ^= 1 << bit;
             prop_assert_eq!(read_tombstones(&block), None);
@@ -288,7 +288,7 @@ mod tests {
             prop_assert!(Verified::from_verified_payload(memory.clone(), header, &sums[1..]).is_none());
             let made = Verified::from_verified_payload(memory, header, &sums).unwrap();
             let copy = made.bytes().to_vec();
-            let Ok(read) = Verified::verify(copy, start + bytes) else { panic!("it does not verify") };
+            let Ok(read) = Verified::verify(copy, start + bytes) else { panic!("the record failed verification") };
             prop_assert_eq!((read.header(), read.bytes()), (made.header(), made.bytes()));
         }
 

@@ -17,7 +17,7 @@ pub fn retry_while_busy<T>(mut operation: impl FnMut() -> Result<T, ShardError>)
     loop {
         match operation() {
             Err(ShardError::Overloaded) => {
-                assert!(started.elapsed() < REBUILD_TIMEOUT, "it never comes back")
+                assert!(started.elapsed() < REBUILD_TIMEOUT, "the target stayed busy")
             }
             response => return response,
         }

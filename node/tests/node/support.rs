@@ -54,7 +54,7 @@ pub fn record(number: u64, bytes: usize) -> (Verified<AlignedBuffer>, ShardKey) 
     let key = ShardKey::from(&header);
     match Verified::verify(memory, length) {
         Ok(record) => (record, key),
-        Err((_, error)) => panic!("a good record was refused: {error}"),
+        Err((_, error)) => panic!("a valid record was rejected: {error}"),
     }
 }
 
@@ -87,7 +87,7 @@ pub fn open_early<D: Disk>(
 }
 
 pub fn wait<T>(receiver: &Receiver<T>) -> T {
-    receiver.recv_timeout(Duration::from_secs(15)).expect("an answer in time")
+    receiver.recv_timeout(Duration::from_secs(15)).expect("timed out waiting for a response")
 }
 
 pub fn start_store(target: &TestTarget, number: u64, bytes: usize) -> Receiver<Result<(), ShardError>> {
@@ -125,7 +125,7 @@ pub fn fetch_range(
 /// Fetches a whole shard and compares it.
 pub fn fetch(target: &TestTarget, number: u64, bytes: usize) -> Result<(), ShardError> {
     let found = fetch_range(target, key(number, bytes), 0, bytes as u32)?;
-    assert!(found == payload(number, bytes), "shard {number} reads back as other bytes");
+    assert!(found == payload(number, bytes), "shard {number} has the wrong contents");
     Ok(())
 }
 

@@ -44,7 +44,7 @@ fn settle(map: &mut ClusterMap, max_concurrent: usize, may_narrow: bool) -> (usi
     loop {
         let rest = next_moves(map, max_concurrent);
         if rest.next.is_empty() {
-            assert_eq!(rest.remaining, 0, "what is left never begins");
+            assert_eq!(rest.remaining, 0, "the remaining moves never start");
             return (moved, steps);
         }
         assert!(rest.next.len() < max_concurrent + TOTAL, "{} at once", rest.next.len());
@@ -56,10 +56,10 @@ fn settle(map: &mut ClusterMap, max_concurrent: usize, may_narrow: bool) -> (usi
             assert_eq!(slot.sources, [step.from]);
             map.groups[step.group.0 as usize].slots[step.index.get()] = slot;
         }
-        assert!(may_narrow || min_tolerance(map) >= before, "narrower on the way");
+        assert!(may_narrow || min_tolerance(map) >= before, "a batch reduced the tolerance");
         map.groups.iter_mut().flat_map(|row| &mut row.slots).for_each(|slot| slot.sources.clear());
         (moved, steps) = (moved + rest.next.len(), steps + 1);
-        assert!(steps < 1000, "it does not come to an end");
+        assert!(steps < 1000, "rebalancing does not terminate");
     }
 }
 
@@ -145,13 +145,16 @@ fn stuck_slots_do_not_block_other_moves() {
     assert_eq!(next_moves(&map, max_concurrent).next, []);
     for _ in 0..100 {
         for step in extra_moves(&map, max_concurrent).next {
-            assert!(step.to >= TargetId(14), "a target that much is on its way to already: {step:?}");
+            assert!(
+                step.to >= TargetId(14),
+                "move to a target that already has many incoming slots: {step:?}"
+            );
             let slot = map.groups[step.group.0 as usize].slots[step.index.get()].moved_to(step.to, &map);
             map.groups[step.group.0 as usize].slots[step.index.get()] = slot;
         }
     }
     let extra = map.slots_moving() - stuck;
-    assert!((2..max_concurrent / 2).contains(&extra), "{extra} slots beside those that are stuck");
+    assert!((2..max_concurrent / 2).contains(&extra), "{extra} moving slots in addition to the stuck ones");
 }
 
 #[test]
@@ -166,7 +169,7 @@ fn weight_or_rack_change_moves_only_the_difference() {
     let mut map = cluster(30, 3);
     map.nodes.get_mut(&NodeId(4)).expect("there").rack = "rack0".to_owned();
     let (moved, _) = settle(&mut map, 16, false);
-    assert!(moved <= 3 * before, "{moved} moves for a node that stands elsewhere");
+    assert!(moved <= 3 * before, "{moved} moves after one node changed racks");
 }
 
 #[test]

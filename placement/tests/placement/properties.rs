@@ -182,7 +182,7 @@ fn every_target_shares_rows_with_nearly_every_other() {
     for (id, target) in &mut map.targets {
         target.weight = 1000 + 17 * id.0;
     }
-    assert!(least(&map) > 90, "weights of all kinds: {}", least(&map));
+    assert!(least(&map) > 90, "mixed weights: {}", least(&map));
 }
 
 /// Moves a table to a map, checks that it is as good as a new plan, and returns the slots moved.
@@ -205,7 +205,7 @@ fn rebalance_and_check(
     for step in &moves {
         let slot = new[step.group.0 as usize].slot(step.index);
         let is_known = map.targets.contains_key(&step.from);
-        assert_eq!(slot.sources.contains(&step.from), is_known, "{label}: the chain");
+        assert_eq!(slot.sources.contains(&step.from), is_known, "{label}: the old target must be a source");
         assert!(!slot.sources.contains(&slot.target), "{label}: no target is its own source");
     }
     let count = moves.len();
@@ -320,11 +320,7 @@ fn repeated_moves_list_each_source_once() {
     map.nodes.get_mut(&NodeId(first.0)).expect("there").state = NodeState::Up;
     let rows = rebalance(&rows, &map);
     assert_eq!(rows[0].slots[0].target, first);
-    assert_eq!(
-        rows[0].slots[0].sources,
-        [],
-        "what left the map is no source, and the slot's own target neither"
-    );
+    assert_eq!(rows[0].slots[0].sources, [], "neither removed targets nor the slot's own target are sources");
 }
 
 #[test]
@@ -345,7 +341,7 @@ fn slot_with_long_source_chain_is_not_moved() {
     assert_eq!(
         diff(&rows, &rebalance(&rows, &map)).len(),
         loads(&map, &rows)[&TargetId(3)],
-        "what must move does"
+        "lost slots must still move"
     );
 }
 
@@ -419,7 +415,7 @@ fn healthy_groups_are_chosen_uniformly() {
         assert!(map.groups[group.0 as usize].slots.iter().all(|slot| slot.target != TargetId(7)));
         *chosen.entry(group).or_insert(0) += 1;
     }
-    assert_eq!(chosen.len(), map.groups_at_full_width(), "every whole row is chosen");
+    assert_eq!(chosen.len(), map.groups_at_full_width(), "every healthy group must be chosen");
     let expected = 6400 / chosen.len();
     assert!(chosen.values().all(|&times| times > expected / 2 && times < expected * 2), "{chosen:?}");
 }
@@ -498,7 +494,7 @@ fn substitute_avoids_node_of_failed_target() {
     for seed in 0..100 {
         let chosen =
             substitutes(&map, GroupId(0), &indexes(&[4]), &[TargetId(14)], seed).expect("two are spare");
-        assert_eq!(chosen[0].1, TargetId(16), "not the other target of the same node");
+        assert_eq!(chosen[0].1, TargetId(16), "the substitute must not be on the failed target's node");
     }
 }
 
@@ -511,7 +507,7 @@ fn new_stripes_use_new_nodes_before_slots_move() {
             |map: &ClusterMap, group: usize| map.groups[group].slots.each_ref().map(|slot| slot.target);
         assert!(
             (0..16).all(|group| map.overcrowded_shards(&homes(&map, group), |_| true).is_empty()),
-            "as even as can be"
+            "the planned groups are already evenly spread"
         );
         (few..many).for_each(|node| add_node(&mut map, node as u32, "new", 1));
         for group in 0..16 {
@@ -519,7 +515,7 @@ fn new_stripes_use_new_nodes_before_slots_move() {
             let crowded = map.overcrowded_shards(&all, |_| true);
             let staying = ShardIndex::all().filter(|index| !crowded.contains(index));
             let staying: Vec<TargetId> = staying.map(|index| all[index.get()]).collect();
-            let substitutes = map.substitutes(&staying, &crowded, |_| 1, 7).expect("there are some");
+            let substitutes = map.substitutes(&staying, &crowded, |_| 1, 7).expect("substitutes exist");
             substitutes.into_iter().for_each(|(index, target)| all[index.get()] = target);
             assert_eq!(shape(all, |target| map.node_of(target)), even(TOTAL, many));
         }

@@ -229,7 +229,10 @@ mod tests {
         assert_eq!(listen_addresses("storage-1", &[six]).unwrap(), ["::".parse::<IpAddr>().unwrap()]);
         assert_eq!(listen_addresses("storage-1", &[loopback, own]).unwrap(), [own]);
         assert_eq!(listen_addresses("localhost", &[loopback]).unwrap(), [loopback]);
-        assert!(listen_addresses("internal", &[loopback]).is_err(), "whoever wrote that may want no others");
+        assert!(
+            listen_addresses("internal", &[loopback]).is_err(),
+            "another loopback name must not expose the listener"
+        );
     }
 
     #[tokio::test]

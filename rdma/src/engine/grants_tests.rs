@@ -36,7 +36,11 @@ async fn grant_dropped_in_use_is_quarantined() {
     let remote = grant.remote();
     let incoming = table.begin_write(remote.key, remote.address, remote.bytes).unwrap();
     drop(grant);
-    assert_eq!(pool.free_bytes(), pool.capacity_bytes() - 4096, "an operation can still touch it");
+    assert_eq!(
+        pool.free_bytes(),
+        pool.capacity_bytes() - 4096,
+        "the buffer must stay quarantined during the write"
+    );
     assert!(!incoming.is_open());
     drop(incoming);
     assert_eq!(pool.free_bytes(), pool.capacity_bytes());
@@ -97,7 +101,7 @@ async fn closed_table_rejects_and_returns_memory() {
     assert_eq!(
         (rejected.error, rejected.buffer.len()),
         (GrantError::Disconnected, 1),
-        "what is not granted comes back"
+        "a failed grant must return the buffer"
     );
     drop(rejected);
     assert_eq!(grant.seal().await.into_buffer().len(), 4096);

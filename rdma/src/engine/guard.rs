@@ -93,11 +93,11 @@ mod tests {
             device.lock().is_some()
         };
         assert!(revoke() && revoke());
-        assert_eq!(calls.load(Ordering::Relaxed), 0, "the device has not said so yet");
+        assert_eq!(calls.load(Ordering::Relaxed), 0, "the device has not confirmed yet");
         let confirm: OnRevoked = device.lock().take().unwrap();
         confirm();
         assert_eq!(calls.load(Ordering::Relaxed), 2);
-        assert!(!revoke(), "it is not told again");
+        assert!(!revoke(), "the key must not be revoked twice");
         assert_eq!(calls.load(Ordering::Relaxed), 3);
     }
 }

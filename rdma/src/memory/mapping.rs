@@ -219,7 +219,7 @@ mod tests {
             let base = mmap(null_mut(), 4096, ProtFlags::READ, MapFlags::SHARED, &file, 0).unwrap();
             Mapping { base: NonNull::new(base.cast()).unwrap(), bytes: 4096, file }
         };
-        assert!(!open.is_sealed(), "what is not sealed is told from what is");
+        assert!(!open.is_sealed(), "an unsealed mapping must be detected");
     }
 
     #[test]

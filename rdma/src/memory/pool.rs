@@ -140,7 +140,7 @@ mod tests {
         let first = pool.lease(3 * PAGE_BYTES).await.unwrap();
         let mut large = Box::pin(pool.lease(4 * PAGE_BYTES));
         assert!(timeout(SOON, &mut large).await.is_err());
-        assert!(pool.try_lease(1).is_none(), "a page is free, but someone waits");
+        assert!(pool.try_lease(1).is_none(), "a free page must not bypass a waiting lease");
         let mut small = Box::pin(pool.lease(1));
         assert!(timeout(SOON, &mut small).await.is_err());
         drop(first);
@@ -183,7 +183,7 @@ mod tests {
         assert_eq!(
             second.try_lease(2 * PART_BYTES).unwrap().len(),
             2 * PART_BYTES,
-            "both parts in one piece"
+            "a lease can span both partitions"
         );
     }
 

@@ -198,7 +198,7 @@ mod tests {
         let slice = part.freeze().slice(2..4).unwrap();
         assert_eq!(Arc::strong_count(&keepalive), 2);
         drop(slice);
-        assert_eq!(Arc::strong_count(&keepalive), 1, "whatever becomes of the other part");
+        assert_eq!(Arc::strong_count(&keepalive), 1, "the other buffer does not hold the keepalive");
         drop(other);
     }
 

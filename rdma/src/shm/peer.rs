@@ -103,7 +103,7 @@ mod tests {
         assert!(PeerMapping::map(open.as_fd(), 8192).is_err());
         let pool = Pool::create("test", 2 << 20).unwrap();
         let mapped = PeerMapping::map(pool.mapping().file(), 2 << 20);
-        assert!(mapped.is_ok(), "whatever huge pages this machine has set aside");
+        assert!(mapped.is_ok(), "a pool must be mappable whether or not huge pages are reserved");
         let file = std::fs::File::open("/dev/zero").unwrap();
         assert!(PeerMapping::map(file.as_fd(), 8192).is_err());
     }

@@ -111,7 +111,7 @@ proptest! {
                 liar.link.shutdown.wait().await;
             }).await.unwrap();
             let sealed = grant.seal().await;
-            assert!(sealed.iter().all(|byte| *byte == 0xee), "nobody had the key");
+            assert!(sealed.iter().all(|byte| *byte == 0xee), "memory must not be written without the grant's key");
             drop(sealed);
             assert_eq!(pool.free_bytes(), pool.capacity_bytes());
         });

@@ -244,7 +244,7 @@ mod tests {
         assert_eq!(&memory, b"....\0\0\0\0\0\0\0\0....");
         assert!(receiver.open(&messages[1]).is_none(), "a replay");
         let next = sender.seal().seal_message(None, &MessageBody::Message(Vec::new()));
-        assert!(receiver.open(&next).is_none(), "nothing is believed after it");
+        assert!(receiver.open(&next).is_none(), "all messages after a replay should be rejected");
     }
 
     proptest! {

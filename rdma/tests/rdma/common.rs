@@ -48,11 +48,13 @@ pub fn slowness() -> u32 {
     static SLOWNESS: OnceLock<u32> = OnceLock::new();
     *SLOWNESS.get_or_init(|| {
         let slowness = match std::env::var("TENFOUR_TEST_SLOWNESS") {
-            Ok(text) => text.parse().expect("TENFOUR_TEST_SLOWNESS is a number"),
+            Ok(text) => text.parse().expect("TENFOUR_TEST_SLOWNESS must be a number"),
             Err(_) if std::env::var_os("RXE_GUEST").is_some() => 8,
             Err(_) => 1,
         };
-        TimeScale::try_from(f64::from(slowness)).expect("a sensible factor").set_for_process();
+        TimeScale::try_from(f64::from(slowness))
+            .expect("the slowness must be a valid time scale")
+            .set_for_process();
         slowness
     })
 }
@@ -158,7 +160,7 @@ pub fn pattern(seed: u64, bytes: usize) -> Vec<u8> {
 
 /// Bounded in time.
 pub async fn soon<F: Future>(future: F) -> F::Output {
-    timeout(scaled(DEADLINE), future).await.expect("no step takes so long")
+    timeout(scaled(DEADLINE), future).await.expect("test step timed out")
 }
 
 /// Until a condition holds.

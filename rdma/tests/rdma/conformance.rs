@@ -265,7 +265,7 @@ async fn one_frozen_buffer_fans_out_to_fourteen(provider: Provider) {
         posted.await.unwrap();
         assert_eq!(&grant.seal().await[..], &data[i * 4096..(i + 1) * 4096]);
     }
-    assert!(whole.try_unfreeze().is_ok(), "every operation has let go of its part");
+    assert!(whole.try_unfreeze().is_ok(), "every operation should have released its slice");
 }
 
 async fn a_cancelled_wait_cancels_nothing(provider: Provider) {
@@ -319,7 +319,7 @@ async fn sealed_grant_returns_its_buffer(provider: Provider) {
         assert_eq!(&buffer[..], &[round; 4096]);
         buffer[0] = 0xff;
         grant = server.grant_write(buffer, 0..4096, LONG).unwrap();
-        assert_ne!(stale.key, grant.remote().key, "a key is never used again");
+        assert_ne!(stale.key, grant.remote().key, "keys must not be reused");
     }
     let stale = grant.remote();
     drop(grant.seal().await);
@@ -362,7 +362,7 @@ async fn caller_memory_is_accessed_in_place(provider: Provider) {
         assert!(buffer.as_ptr() == at && buffer[1000..ODD_BYTES - 1000] == data[..]);
         assert!(buffer[..1000].iter().chain(&buffer[ODD_BYTES - 1000..]).all(|byte| *byte == 0xee));
     }
-    assert_eq!(pool.free_bytes(), free, "nothing of the pool was used");
+    assert_eq!(pool.free_bytes(), free, "no pool memory should be used");
     let data = pattern(2, ODD_BYTES - 2000);
     let source = buffer.freeze();
     assert_eq!(server.can_send(&source), provider != Provider::Shm);
@@ -389,7 +389,11 @@ async fn caller_memory_works_as_source_and_target(provider: Provider) {
     let grant = new_grant(&server, &fabric.server, ODD_BYTES).await;
     let written = client.write(part, grant.remote(), None).await;
     if provider == Provider::Shm {
-        assert_eq!(written, Err(OperationError::LocalProtection), "nothing is posted");
+        assert_eq!(
+            written,
+            Err(OperationError::LocalProtection),
+            "shm should not post from caller-owned memory"
+        );
     } else {
         written.unwrap();
         assert_eq!(&grant.seal().await[..ODD_BYTES - 2], &data[1..ODD_BYTES - 1]);

@@ -87,7 +87,7 @@ async fn wrong_key_range_or_access_is_rejected(provider: Provider) {
         assert_eq!(
             victim.server.recv().await.err(),
             victim.server.error(),
-            "no immediate of a refused WRITE"
+            "a rejected WRITE should deliver no immediate"
         );
         let untouched = writable.seal().await.into_buffer();
         assert!(untouched.iter().chain(&frozen_victim[..]).all(|byte| *byte == 0xee), "WRITE with {label}");
@@ -134,7 +134,7 @@ async fn caller_memory_grants_are_equally_strict(provider: Provider) {
     let grant = victim.server.grant_write(buffer, 0..4096, LONG).unwrap();
     let into = fabric.client.pool().lease(4096).await.unwrap();
     let rejected = victim.client.read(into, grant.remote()).await;
-    assert_eq!(rejected.err(), Some(OperationError::RemoteAccess), "READ of what may be written");
+    assert_eq!(rejected.err(), Some(OperationError::RemoteAccess), "READ of a write grant");
     victim.assert_failed(&fabric).await;
     let buffer = grant.seal().await.into_buffer();
     let victim = ConnectedPair::new(&mut fabric).await;
@@ -142,7 +142,7 @@ async fn caller_memory_grants_are_equally_strict(provider: Provider) {
     let to = grant.remote();
     let buffer = grant.seal().await.into_buffer();
     let rejected = victim.client.write(frozen(&fabric.client, &[1]), to, None).await;
-    assert_eq!(rejected, Err(OperationError::RemoteAccess), "WRITE after the end");
+    assert_eq!(rejected, Err(OperationError::RemoteAccess), "WRITE to a sealed grant");
     victim.assert_failed(&fabric).await;
     assert!(buffer.iter().all(|byte| *byte == 0xee));
 }
@@ -318,7 +318,10 @@ async fn local_errors_post_nothing(provider: Provider) {
     let foreign_buffer = fabric.client.pool().try_lease(10).unwrap();
     let rejected = server.grant_write(foreign_buffer, 0..10, LONG).err().unwrap();
     assert_eq!(rejected.error, GrantError::OtherDomain);
-    assert!(client.grant_write(rejected.buffer, 0..10, LONG).is_ok(), "it came back");
+    assert!(
+        client.grant_write(rejected.buffer, 0..10, LONG).is_ok(),
+        "the rejected buffer should be usable again"
+    );
     assert_eq!(client.grant_read(foreign, 0..10, LONG).err(), Some(GrantError::OtherDomain));
     client.send(Bytes::from_static(b"alive")).await.unwrap();
     assert!(client.is_connected() && server.is_connected());
@@ -341,7 +344,7 @@ async fn stalled_receiver_reports_not_ready(provider: Provider) {
                 Ok(()) => sent += 1,
                 Err(error) => break error,
             }
-            assert!(sent < 10_000, "the receive queue has a bound");
+            assert!(sent < 10_000, "the receive queue should be bounded");
         };
         assert_eq!(error, OperationError::ReceiverNotReady);
         // Whichever end gave up, the other learns of it from a message.
@@ -463,7 +466,7 @@ async fn connections_can_be_rejected_or_time_out(provider: Provider) {
             Err(_) => tokio::time::sleep(Duration::from_millis(10)).await,
         }
     }
-    drop(again.expect("the place is free"));
+    drop(again.expect("the endpoint should be free again"));
     let mut rejected = client.connect(&at, ConnectOptions::default()).await;
     for _ in 0..100 {
         if matches!(rejected, Err(ConnectError::Io(_))) {

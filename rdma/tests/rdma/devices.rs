@@ -20,9 +20,9 @@ mod verbs {
             let first = open(Provider::Verbs, &ClusterKey::generate(), "first", tunables());
             let before = channels();
             let mut fabric = Fabric::new(Provider::Verbs).await;
-            assert_eq!(channels(), before, "none without a connection");
+            assert_eq!(channels(), before, "no channel should exist without a connection");
             let ends = fabric.connect().await;
-            assert_eq!(channels(), before + 2, "one at each end");
+            assert_eq!(channels(), before + 2, "each end should have one channel");
             drop((first, ends));
         })
         .await;

@@ -56,7 +56,7 @@ impl DomainPair {
                 Ok((connecting.await.unwrap()?, server?))
             }
             () = async { while !connecting.is_finished() { tokio::time::sleep(SHORT_DELAY).await } } => {
-                connecting.await.unwrap().map(|_| panic!("nobody accepted it"))
+                connecting.await.unwrap().map(|_| panic!("connected without being accepted"))
             }
         }
     }
@@ -144,7 +144,11 @@ async fn attacker(to: SocketAddr, attack: Attack) -> SocketAddr {
         for chunk in [0..48, 48..PREAMBLE_BYTES] {
             client_in.read_exact(&mut preamble[chunk.clone()]).await.unwrap();
             if attack == Attack::Downgrade && chunk.start > 0 {
-                assert_eq!(std::mem::take(&mut preamble[OFFER_OFFSET]), 3, "it demands to encrypt");
+                assert_eq!(
+                    std::mem::take(&mut preamble[OFFER_OFFSET]),
+                    3,
+                    "the client should require encryption"
+                );
             }
             server_out.write_all(&preamble[chunk]).await.unwrap();
         }
@@ -193,11 +197,14 @@ async fn tampered_record_closes_connection_without_writing() {
         assert_eq!(written.is_ok(), attack == Attack::None, "{attack:?}: {written:?}");
         if attack != Attack::None {
             soon(server.closed()).await;
-            assert!(server.recv().await.is_err(), "{attack:?}: nobody is told of bytes that did not come");
+            assert!(server.recv().await.is_err(), "{attack:?}: an incomplete write must not be announced");
         }
         let sealed = grant.seal().await;
         let landed = sealed.iter().zip(&text).take_while(|(landed, sent)| landed == sent).count();
-        assert!(sealed[landed..].iter().all(|byte| *byte == 0), "{attack:?}: only what was sent, in order");
+        assert!(
+            sealed[landed..].iter().all(|byte| *byte == 0),
+            "{attack:?}: only a prefix of the sent data may land"
+        );
     }
 }
 
@@ -209,7 +216,7 @@ async fn downgrade_without_the_key_fails() {
     let connecting = domains.client.connect(&at, ConnectOptions::default());
     let rejected = tokio::select! {
         connected = soon(connecting) => connected.unwrap_err(),
-        incoming = domains.listener.accept() => panic!("{incoming:?} was believed"),
+        incoming = domains.listener.accept() => panic!("{incoming:?} was accepted despite the downgrade"),
     };
     assert!(!matches!(rejected, ConnectError::Rejected), "{rejected}");
 }

@@ -89,7 +89,11 @@ mod verbs {
             ForeignDomain::open(ForeignConfig { name: "at".to_owned(), pool_bytes: 4096, address, tunables })
         };
         let pair = at("10.77.0.3").unwrap().queue_pair(Admits::None, None).unwrap();
-        assert_eq!(pair.local().gid[10..], [0xff, 0xff, 10, 77, 0, 3], "it speaks from there");
+        assert_eq!(
+            pair.local().gid[10..],
+            [0xff, 0xff, 10, 77, 0, 3],
+            "the source GID should match the address"
+        );
         let error = at("192.0.2.1").unwrap_err().to_string();
         assert!(error.contains("no active RDMA device has the address 192.0.2.1"), "{error}");
     }

@@ -214,7 +214,7 @@ async fn a_paused_peer_times_out(provider: Provider) {
         assert_eq!(
             pool.capacity_bytes() - pool.free_bytes(),
             1 << 20,
-            "in quarantine while the peer may read it"
+            "the buffer should be quarantined while the peer may read it"
         );
     }
     parent.signal(rustix::process::Signal::CONT);

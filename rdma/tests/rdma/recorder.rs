@@ -35,7 +35,7 @@ impl Recorder {
     /// How much of `text` was said readably, in pieces of eight bytes.
     pub fn count_leaked_chunks(&self, text: &[u8]) -> usize {
         let captured = self.captured.lock().unwrap();
-        assert!(captured.len() > text.len(), "it was said over this recorder");
+        assert!(captured.len() > text.len(), "the text should have passed through this recorder");
         let chunks: HashSet<&[u8]> = text.chunks_exact(8).collect();
         // Most windows begin like no piece, and need not be hashed.
         let prefix = |chunk: &[u8]| u32::from_be_bytes([0, chunk[0], chunk[1], chunk[2]]) as usize;

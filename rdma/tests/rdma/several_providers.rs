@@ -126,7 +126,10 @@ async fn peers_rotate_over_endpoints_of_one_provider() {
                 tokio::join!(client.connect(&at[index], ConnectOptions::default()), accepted);
             let (client_end, server_end) = (client_end.unwrap(), server_end.unwrap());
             drop(listener);
-            assert!(client.connect(&at[index], ConnectOptions::default()).await.is_err(), "nobody is there");
+            assert!(
+                client.connect(&at[index], ConnectOptions::default()).await.is_err(),
+                "the listener should be gone"
+            );
             // What came about before goes on.
             client_end.send(b"hello".as_slice().into()).await.unwrap();
             server_end.recv().await.unwrap();

@@ -273,7 +273,7 @@ fn opener_accepts_each_frame_once() {
     assert!(opener.open(&frames[1]).is_ok());
     assert!(
         opener.open(&framed([8; 32], 2, b"hello")).is_err(),
-        "a reflection has the other direction's key"
+        "a reflected frame must fail with the other direction's key"
     );
 }
 
@@ -339,7 +339,7 @@ fn login_is_bound_to_its_encrypted_connection() {
         Secrets::new(key, &greeting(can_encrypt), &Greeting::new([2; 32]), carrier, names).client_proof()
     };
     let all = [proof(true, None), proof(false, None), proof(true, Some([1; 32])), proof(true, Some([2; 32]))];
-    assert!((1..4).all(|at| !all[..at].contains(&all[at])), "each has a proof of its own");
+    assert!((1..4).all(|at| !all[..at].contains(&all[at])), "the proofs must all differ");
     let is_accepted = |requested, can_encrypt| {
         TransportBinding::new("tcp", None, requested, &greeting(can_encrypt)).is_some()
     };

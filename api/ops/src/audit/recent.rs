@@ -153,7 +153,7 @@ mod tests {
         let lines = recent.lines(usize::MAX);
         assert_eq!(lines.len(), RECENT_REQUESTS_MAX);
         assert_eq!(lines[0], record(&format!("/photos/{RECENT_REQUESTS_MAX}"), 200).line());
-        assert!(lines[RECENT_REQUESTS_MAX - 1].contains("\"/photos/1\""), "the oldest has gone");
+        assert!(lines[RECENT_REQUESTS_MAX - 1].contains("\"/photos/1\""), "the oldest request is evicted");
         assert_eq!(recent.lines(2).len(), 2);
     }
 
@@ -171,6 +171,6 @@ mod tests {
             decision: Decision { is_allowed: true, reason: "it is hers".into() },
         };
         recent.push(&Record { verdict: Some(&read), ..record("/-/a", 200) });
-        assert_eq!(recent.lines(9).len(), 2, "an object of a bucket that the host names");
+        assert_eq!(recent.lines(9).len(), 2, "an object in a virtual-hosted bucket is recorded");
     }
 }

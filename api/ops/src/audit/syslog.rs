@@ -172,7 +172,7 @@ mod tests {
         let bytes = local.recv(&mut buffer).await.unwrap();
         assert_message(std::str::from_utf8(&buffer[..bytes]).unwrap(), "{\"a\":1}");
         let mut syslog = Syslog::new(SyslogAddress::Udp(udp.local_addr().unwrap().into()));
-        assert!(!syslog.send(&"x".repeat(70_000)).await.unwrap(), "no datagram holds that");
+        assert!(!syslog.send(&"x".repeat(70_000)).await.unwrap(), "too long for a datagram");
         assert!(syslog.send("{}").await.unwrap());
         let bytes = udp.recv(&mut buffer).await.unwrap();
         assert_message(std::str::from_utf8(&buffer[..bytes]).unwrap(), "{}");

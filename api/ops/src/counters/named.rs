@@ -80,8 +80,8 @@ mod tests {
         };
         assert_eq!((count("a", ""), count("b", ""), count("a", "")), (Some(1), Some(1), Some(2)));
         assert_eq!((count("c", ""), count("a", "")), (None, Some(3)));
-        assert_eq!(count("c", "b"), None, "not each request looks who makes way");
-        assert_eq!((1..EVICTION_CHECK_EVERY).find_map(|_| count("c", "b")), Some(1), "b made way");
+        assert_eq!(count("c", "b"), None, "eviction is not attempted on every request");
+        assert_eq!((1..EVICTION_CHECK_EVERY).find_map(|_| count("c", "b")), Some(1), "b was evicted");
         assert_eq!(count("b", ""), None);
         assert_eq!(named.all().len(), 2);
     }

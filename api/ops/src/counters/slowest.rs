@@ -126,7 +126,7 @@ mod tests {
         assert_eq!(reported(2), [400, 30, 29, 28, 27, 26, 25, 24, 23, 22]);
         assert!(slowest.all_at(Duration::from_secs(2))[0].path.len() <= PATH_MAX);
         record(70, 5);
-        assert_eq!((reported(70).len(), reported(70)[10]), (11, 5), "a new minute begins with any request");
+        assert_eq!((reported(70).len(), reported(70)[10]), (11, 5), "a new window accepts any request");
         assert_eq!(reported(135), [5]);
         assert!(reported(300).is_empty());
     }

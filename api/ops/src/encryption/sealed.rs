@@ -141,7 +141,7 @@ mod tests {
         assert!(EncryptionGuard::new(&AllowAll, Some(&s3), None).check(&config).is_ok());
         assert!(
             EncryptionGuard::new(&AllowAll, None, None).check(&config).is_ok(),
-            "the request said it itself"
+            "explicit encryption must not depend on the default"
         );
     }
 
@@ -167,7 +167,7 @@ mod tests {
             );
             assert!(
                 inner.check(&Config::default()).is_ok() && !inner.has_changed(),
-                "what is decided last counts"
+                "only the last check counts"
             );
         }
     }

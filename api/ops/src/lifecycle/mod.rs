@@ -165,7 +165,7 @@ mod tests {
         let lifecycle = Lifecycle { rules: vec![rule], transition_minimum: None };
         assert_eq!(Lifecycle::from_text(&lifecycle.to_text()), Some(lifecycle));
         let least = r#"{"rules":[{"id":"a","is_enabled":true}]}"#;
-        assert!(Lifecycle::from_text(least).is_some(), "fields that were added later are empty");
+        assert!(Lifecycle::from_text(least).is_some(), "missing fields must default to empty");
         assert_eq!(Lifecycle::from_text("<LifecycleConfiguration/>"), None);
     }
 

@@ -515,7 +515,7 @@ mod tests {
         };
         let both = futures::future::join(drained, limiter.acquire());
         let (rejected, _permit) =
-            timeout(Duration::from_secs(60), both).await.expect("it keeps its connection");
+            timeout(Duration::from_secs(60), both).await.expect("the idle sender was not evicted");
         assert_eq!(rejected.unwrap_err(), SourceError::TimedOut);
     }
 }

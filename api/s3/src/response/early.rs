@@ -89,7 +89,11 @@ mod tests {
             let mut started = responding.await.unwrap();
             remove_second_declaration(&mut started);
             while !received.ends_with(b" ") {
-                let frame = started.body_mut().frame().await.expect("it goes on until the copy is done");
+                let frame = started
+                    .body_mut()
+                    .frame()
+                    .await
+                    .expect("the body should continue until the copy is done");
                 received.extend(frame.unwrap().into_data().unwrap());
             }
             sender.send(outcome).unwrap();
@@ -108,7 +112,8 @@ mod tests {
         let failure = || Err(s3(OpError::NoSuchKey));
         let check = async |early_after, outcome, status, expected: &str| {
             let copied = timeout(Duration::from_secs(60), run_copy(early_after, outcome));
-            let (status_code, text) = copied.await.expect("something is heard before the copy is done");
+            let (status_code, text) =
+                copied.await.expect("keep-alive bytes should arrive before the copy is done");
             assert_eq!(status_code, status, "{text}");
             assert!(text.starts_with("<?xml ") && text.contains(expected), "{text}");
             assert_eq!(text.matches("<?xml").count(), 1, "{text}");

@@ -300,7 +300,7 @@ mod tests {
         tokio::select! {
             ended = &mut connection => panic!("{ended:?}"),
             () = permit.evicted() => {}
-            _ = limiter.acquire() => panic!("there is but one"),
+            _ = limiter.acquire() => panic!("acquired a second permit despite a limit of one"),
         }
         let reading = tokio::spawn(async move {
             let mut response = Vec::new();
@@ -310,6 +310,6 @@ mod tests {
         finish(&mut connection).await.unwrap();
         drop(connection);
         let response = reading.await.unwrap();
-        assert!(response.ends_with(&[7; BYTES]), "{} bytes came", response.len());
+        assert!(response.ends_with(&[7; BYTES]), "received only {} bytes", response.len());
     }
 }

@@ -233,7 +233,10 @@ mod tests {
         let shortage = Shortage::default();
         let (socket, _client) = pair(&shortage).await;
         let mut writing = tokio::spawn(write_until_error(socket));
-        assert!(timeout(Duration::from_secs(1), &mut writing).await.is_err(), "it was cut off");
+        assert!(
+            timeout(Duration::from_secs(1), &mut writing).await.is_err(),
+            "the client was disconnected without a shortage"
+        );
         let waiting = shortage.track_wait(Duration::ZERO, std::future::pending::<()>());
         tokio::select! {
             () = waiting => {}
@@ -262,7 +265,7 @@ mod tests {
             }
         };
         let ended: io::Result<()> =
-            timeout(Duration::from_secs(120), ended).await.expect("it waits for ever");
+            timeout(Duration::from_secs(120), ended).await.expect("the flush never timed out");
         assert_eq!(ended.unwrap_err().kind(), io::ErrorKind::TimedOut);
     }
 }

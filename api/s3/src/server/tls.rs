@@ -297,7 +297,7 @@ pub mod tests {
         };
         let (renewed, ()) = tokio::join!(tls.reload(), client);
         assert!(renewed.unwrap_err().to_string().contains("contains no PEM-encoded certificate"));
-        assert!(unblocker.join().unwrap(), "clients waited for the folder");
+        assert!(unblocker.join().unwrap(), "the handshake was blocked by the file read");
     }
 
     #[tokio::test]

@@ -113,6 +113,6 @@ mod tests {
         }
         assert_eq!(missing(&expected, &map), ["store-1", "store-3"]);
         std::fs::write(&file, "id = 1\n[cluster]\nid = \"00\"\n").unwrap();
-        assert!(super::expected(&file).unwrap().is_empty(), "it is that of one process");
+        assert!(super::expected(&file).unwrap().is_empty(), "a single-process configuration lists no nodes");
     }
 }

@@ -187,8 +187,12 @@ mod tests {
     #[test]
     fn groups_move_to_least_loaded_replicas() {
         assert_eq!(next_move(&status(&[&[1, 2, 3], &[1, 2, 4], &[2, 3, 4]]), 1), Some((MetaGroupId(1), 5)));
-        assert_eq!(next_move(&status(&[&[1, 2, 3], &[2, 3, 4]]), 1), None, "it has none");
-        assert_eq!(next_move(&status(&[&[1, 2, 3], &[1, 2, 3, 4, 5]]), 1), None, "all others have it");
+        assert_eq!(next_move(&status(&[&[1, 2, 3], &[2, 3, 4]]), 1), None, "the replica hosts no group");
+        assert_eq!(
+            next_move(&status(&[&[1, 2, 3], &[1, 2, 3, 4, 5]]), 1),
+            None,
+            "all other replicas already host the group"
+        );
     }
 
     #[test]

@@ -220,7 +220,11 @@ mod tests {
         assert_eq!(tolerance_without(&healthy, 3), Some(0));
         let one_dead = status(&[1, 2], &[1, 2, 3]);
         assert_eq!(one_dead.tolerated_failures(), Some(0));
-        assert_eq!(tolerance_without(&one_dead, 3), Some(0), "the dead one may go");
-        assert_eq!(tolerance_without(&one_dead, 2), None, "not one that is needed");
+        assert_eq!(tolerance_without(&one_dead, 3), Some(0), "the dead replica can be removed");
+        assert_eq!(
+            tolerance_without(&one_dead, 2),
+            None,
+            "a replica needed for the majority cannot be removed"
+        );
     }
 }

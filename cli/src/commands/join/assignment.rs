@@ -252,7 +252,7 @@ mod tests {
     #[test]
     fn each_host_gets_unused_id_and_sees_earlier_joins() {
         let first = assign(BASE, &Config::default(), &used(), &options("new-a", &[], None)).unwrap();
-        assert_eq!(first.id, 5, "a disk of 4 is left");
+        assert_eq!(first.id, 5, "id 4 is taken by a leftover disk");
         let config = config_with(&[&first]);
         let again = assign(BASE, &config, &used(), &options("new-a", &["node"], None)).unwrap();
         assert_eq!((again.id, &again.text), (5, &first.text));
@@ -266,7 +266,7 @@ mod tests {
         let duplicate = assign(BASE, &config_with(&[&first, &second]), &used(), &elsewhere).unwrap_err();
         assert!(duplicate.to_string().contains("pass --address 10.0.0.9"), "{duplicate}");
         let known = assign(&second.text, &config, &used(), &options("new-c", &["node"], None)).unwrap();
-        assert_eq!(known.id, 7, "the file had all of them");
+        assert_eq!(known.id, 7, "the file already lists all earlier hosts");
     }
 
     #[test]

@@ -82,7 +82,7 @@ mod tests {
     #[test]
     fn next_disk_id_is_unused_and_not_directory_derived() {
         assert_eq!((next(&[]), next(&[1, 2, 9]), next(&[3, 1_000_004])), (Some(1), Some(10), Some(4)));
-        assert_eq!(next(&[1001, 1002, 14_012]), Some(1), "numbered by their folders");
+        assert_eq!(next(&[1001, 1002, 14_012]), Some(1), "directory-derived ids are ignored");
         assert_eq!(next(&[7, 999, 1000, 1001]), Some(1002));
         assert_eq!(next(&[999, 999_999]), None);
         let upgrading = UsedIds { disks: [4].into(), ..UsedIds::default() };

@@ -248,7 +248,7 @@ mod tests {
         let rates = Rates::between(&sample(0, start, &before), &sample(5, start, &after));
         let first = &rates.disks[0];
         assert_eq!((first.node, first.disk, first.is_slow), (7, 70, true));
-        assert!((first.flush_seconds.unwrap() - 0.2).abs() < 1e-9, "of what it did meanwhile");
+        assert!((first.flush_seconds.unwrap() - 0.2).abs() < 1e-9, "the mean must cover only the interval");
         assert!(rates.disks[1..].iter().all(|disk| !disk.is_slow));
         // When nothing happens, what happened before is shown.
         let rates = Rates::between(&sample(5, start, &after), &sample(10, start, &after));

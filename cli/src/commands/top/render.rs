@@ -19,7 +19,7 @@ pub(super) fn print(rates: &Rates) {
     }
     if !rates.operations.is_empty() {
         table::print(
-            &["operation", "req/s", "errors", "first byte ms", "99 %", "whole 99 %", "in/s", "out/s"],
+            &["operation", "req/s", "errors", "first byte ms", "99 %", "total p99", "in/s", "out/s"],
             &rates.operations.iter().map(operation).collect::<Vec<_>>(),
         );
     }

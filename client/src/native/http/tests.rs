@@ -81,7 +81,7 @@ async fn silent_gateway_does_not_block_http_fallback() {
     config.endpoints = vec![Endpoint::Tcp(silent.local_addr().unwrap())];
     config.connect_deadline = Duration::from_secs(3600);
     for _ in 0..3 {
-        timeout(Duration::from_secs(60), put(&client, 100)).await.expect("an answer over HTTP").unwrap();
+        timeout(Duration::from_secs(60), put(&client, 100)).await.expect("a response over HTTP").unwrap();
     }
 }
 

@@ -89,7 +89,7 @@ impl Fixture {
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
         };
-        timeout(TIMEOUT, waiting).await.expect("requests and slots become so many");
+        timeout(TIMEOUT, waiting).await.expect("pending requests and free slots reach the expected counts");
     }
 }
 
@@ -110,7 +110,7 @@ async fn unsent_get_is_retried_with_its_buffer() {
     drop(send_lock);
     let (buffer, got) = timeout(TIMEOUT, get).await.unwrap().unwrap();
     assert_eq!(buffer.map(|buffer| buffer.len()), Some(4096));
-    assert!(matches!(got, Err(Error::Connect(_))), "the second try was to connect anew: {got:?}");
+    assert!(matches!(got, Err(Error::Connect(_))), "the retry should have reconnected: {got:?}");
     assert_eq!(fixture.counts().0, 0);
 }
 
@@ -139,7 +139,7 @@ async fn cancelled_small_put_releases_its_slot() {
     for _ in 0..3 {
         let mut put = Box::pin(fixture.client.put_object("bucket", "key", &body, &options));
         assert!(timeout(Duration::from_millis(20), &mut put).await.is_err());
-        assert_eq!(fixture.counts(), (1, 0), "it waits to be sent");
+        assert_eq!(fixture.counts(), (1, 0), "the PUT is waiting to be sent");
         drop(put);
         assert_eq!(fixture.counts(), (0, 1));
     }
@@ -147,12 +147,12 @@ async fn cancelled_small_put_releases_its_slot() {
     // The next one goes out in it.
     let mut put = Box::pin(fixture.client.put_object("bucket", "key", &body, &options));
     let received = tokio::select! {
-        _ = &mut put => panic!("nobody answers it"),
+        _ = &mut put => panic!("the mock gateway never responds"),
         received = timeout(TIMEOUT, fixture.gateway.recv()) => received.unwrap().unwrap(),
     };
     assert!(matches!(received, Received::Immediate { value: 0, .. }), "{received:?}");
     drop(put);
-    assert_eq!(fixture.counts(), (1, 0), "what was written is the gateway's to answer");
+    assert_eq!(fixture.counts(), (1, 0), "a written request stays pending until the gateway responds");
 }
 
 #[tokio::test]
@@ -165,9 +165,9 @@ async fn connection_is_replaced_before_session_expiry() {
     fixture.client.inner.shared_link().replace_at = Some(tokio::time::Instant::now());
     let (route, ()) = timeout(TIMEOUT, async { tokio::join!(fixture.client.route(), accept_and_close) })
         .await
-        .expect("another is made");
+        .expect("the client tries to open a replacement connection");
     assert!(matches!(route, Ok(Route::Rdma(link)) if Arc::ptr_eq(&link, &fixture.link)));
-    assert!(has_no_connection(&other_listener).await, "this gateway still serves");
+    assert!(has_no_connection(&other_listener).await, "no failover while this gateway still serves");
 }
 
 #[tokio::test]
@@ -191,14 +191,14 @@ async fn fails_over_on_shutdown_but_not_on_request_error() {
     let head = fixture.client.head_object("bucket", "key", &options);
     let (rejected, ()) = timeout(TIMEOUT, async { tokio::join!(head, both_attempts) }).await.unwrap();
     assert!(matches!(rejected, Err(Error::Refused(_))), "{rejected:?}");
-    assert!(has_no_connection(&next).await, "there is no other gateway to ask");
+    assert!(has_no_connection(&next).await, "there is no other gateway to fail over to");
     let accept_and_close = async {
         response(SHUTTING_DOWN_MESSAGE).await;
         drop(next.accept().await.unwrap());
     };
     let head = fixture.client.head_object("bucket", "key", &options);
     let (rejected, ()) = timeout(TIMEOUT, async { tokio::join!(head, accept_and_close) }).await.unwrap();
-    assert!(matches!(rejected, Err(Error::Connect(_))), "the second try was to connect anew: {rejected:?}");
+    assert!(matches!(rejected, Err(Error::Connect(_))), "the retry should have reconnected: {rejected:?}");
 }
 
 #[tokio::test]
@@ -220,8 +220,9 @@ async fn fails_over_from_unavailable_gateway() {
         drop(other_listener.accept().await.unwrap());
     };
     let head = fixture.client.head_object("bucket", "key", &options);
-    let (rejected, ()) =
-        timeout(TIMEOUT, async { tokio::join!(head, mock_gateway) }).await.expect("another is asked");
+    let (rejected, ()) = timeout(TIMEOUT, async { tokio::join!(head, mock_gateway) })
+        .await
+        .expect("the client tries the other gateway");
     assert!(matches!(rejected, Err(Error::Connect(_))), "{rejected:?}");
 }
 

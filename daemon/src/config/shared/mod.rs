@@ -476,7 +476,10 @@ gateway = { region = "us-1" }
         let peers: Vec<_> = replica.peers.into_iter().map(|(id, at)| format!("{id} {at}")).collect();
         assert_eq!(peers, ["2 10.0.0.2:9101", "21 10.0.1.1:9101", "3 10.0.0.3:9101"]);
         let other = meta("storage-2").unwrap();
-        assert!(!other.bootstrap && other.replaces.is_none(), "who founded the cluster is gone");
+        assert!(
+            !other.bootstrap && other.replaces.is_none(),
+            "the bootstrap host was replaced, so no host may bootstrap"
+        );
         let section = shared.section().unwrap();
         assert!(section.metadata.iter().all(|at| at.to_string() != "10.0.0.1:9101"), "{section:?}");
         assert!(shared.process_config(shared.host("storage-1").unwrap(), "node").is_err());

@@ -66,7 +66,7 @@ mod tests {
                 pending().await
             });
             tokio::task::yield_now().await;
-            assert_eq!(full.cancel_if_blocking(true), None, "increments go on");
+            assert_eq!(full.cancel_if_blocking(true), None, "incremental backups continue");
             assert_eq!(full.cancel_if_blocking(false), is_throttled.then_some(7));
             tokio::task::yield_now().await;
             assert_eq!(

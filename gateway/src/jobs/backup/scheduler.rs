@@ -339,7 +339,7 @@ mod tests {
         for (number, minutes) in (5..).zip([1, 2, 4, 8, 10, 10]) {
             let known = known(number, 1 << 20);
             observed.observe(&known, now);
-            assert!(!observed.is_due(&known, now), "it may be another's");
+            assert!(!observed.is_due(&known, now), "the attempt may be another gateway's");
             observed.record_failure(number, now);
             let backoff = Duration::from_secs(minutes * 60);
             assert!(!observed.is_due(&known, now + backoff - Duration::from_secs(1)));
@@ -347,6 +347,6 @@ mod tests {
             assert!(observed.is_due(&known, now));
         }
         observed.observe(&known(11, 1 << 20), now);
-        assert!(!observed.is_due(&known(11, 1 << 20), now), "somebody else takes one");
+        assert!(!observed.is_due(&known(11, 1 << 20), now), "another gateway is taking a backup");
     }
 }

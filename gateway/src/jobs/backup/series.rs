@@ -123,7 +123,10 @@ mod tests {
     fn full_backup_is_due_after_many_increments_or_disk_loss() {
         let lost = [TargetId(4)];
         assert!(!series(1 << 40, &[1 << 30; 100]).needs_full(&lost));
-        assert!(!series(1 << 20, &[1 << 20; 20]).needs_full(&lost), "small ones are no burden");
+        assert!(
+            !series(1 << 20, &[1 << 20; 20]).needs_full(&lost),
+            "small increments do not trigger a full backup"
+        );
         assert!(series(1 << 40, &[1; 144]).needs_full(&lost));
         assert!(series(1 << 30, &[1 << 28; 3]).needs_full(&lost));
         assert!(series(1 << 40, &[]).needs_full(&[TargetId(4), TargetId(5)]));
@@ -139,6 +142,6 @@ mod tests {
         assert!(series.increment_base().is_none() && series.timeout(false).as_secs() < 3600);
         let timeout = series.timeout(false);
         series.known.full.kept.clear();
-        assert_eq!(series.timeout(false), timeout, "those from before level 3 are as large");
+        assert_eq!(series.timeout(false), timeout, "backups from before level 3 give the same estimate");
     }
 }

@@ -121,9 +121,17 @@ mod tests {
         assert_eq!(state.next_action(1, true, later(61)), BacklogAction::Wait);
         state.record_attempt(9, false, later(62));
         state.observe(&backlog(9), later(62));
-        assert_eq!(state.next_action(1, true, later(62)), BacklogAction::Deliver, "it goes on");
+        assert_eq!(
+            state.next_action(1, true, later(62)),
+            BacklogAction::Deliver,
+            "the gateway that took over continues"
+        );
         state.observe(&backlog(12), later(63));
-        assert_eq!(state.next_action(1, true, later(63)), BacklogAction::Wait, "another does it");
+        assert_eq!(
+            state.next_action(1, true, later(63)),
+            BacklogAction::Wait,
+            "another gateway is delivering"
+        );
     }
 
     #[test]

@@ -384,6 +384,6 @@ mod tests {
                 live_gateways.iter().zip(ranks).filter(|(_, rank)| *rank == 0).map(|(lease, _)| *lease),
             );
         }
-        assert_eq!(firsts.len(), 3, "all have some");
+        assert_eq!(firsts.len(), 3, "every gateway is primary for some backlog");
     }
 }

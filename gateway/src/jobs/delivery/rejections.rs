@@ -98,7 +98,7 @@ mod tests {
             assert!(rejections.record(&[7], false, started + Duration::from_secs(3600 * hour)).is_empty());
         }
         let now = started + Duration::from_secs(3600 * 30);
-        assert!(rejections.is_overdue(7, now), "what is behind it is tried");
+        assert!(rejections.is_overdue(7, now), "later events are tried");
         assert_eq!(rejections.record(&[7], true, now), [7], "and taken");
     }
 

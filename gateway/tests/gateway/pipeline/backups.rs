@@ -18,12 +18,15 @@ async fn data_in_newest_backup_is_retained_until_next_backup() {
     // Its watermarks come every second.
     sleep(Duration::from_secs(3)).await;
     put(&gateway, "c", pattern(4, 200_000)).await.unwrap();
-    assert_eq!(cluster.stripes().await.len(), 4, "what was replaced after the backup is still there");
+    assert_eq!(cluster.stripes().await.len(), 4, "data replaced after the backup should be retained");
 
     let backups = gateway.schedule_backups(Duration::from_secs(1), Duration::ZERO);
     let started = Instant::now();
     while cluster.stripes().await.len() > 3 {
-        assert!(started.elapsed() < Duration::from_secs(30), "it is let go after the next backup");
+        assert!(
+            started.elapsed() < Duration::from_secs(30),
+            "the replaced data was not released after the next backup"
+        );
         sleep(Duration::from_millis(100)).await;
     }
     drop(backups);

@@ -115,13 +115,13 @@ async fn busy_nodes_are_retried_with_backoff_while_waiting_for_late_shards() {
     while busy.iter().any(|node| node.fetch_count() < 6) {
         assert!(
             !reading.is_finished() && started.elapsed() < Duration::from_secs(120),
-            "they are not asked again"
+            "the busy nodes were not retried"
         );
         sleep(Duration::from_millis(10)).await;
     }
     let max_fetches = busy.iter().map(MockNode::fetch_count).max().unwrap();
     let pauses = started.elapsed().as_millis() / pause.as_millis();
-    assert!(max_fetches as u128 <= pauses + 5, "asked {max_fetches} times in {pauses} pauses");
+    assert!(max_fetches as u128 <= pauses + 5, "{max_fetches} fetches in {pauses} backoff intervals");
     // They can be read from again; the others never answer.
     for (id, node) in (0..).zip(busy) {
         node.stop().await;

@@ -33,7 +33,10 @@ async fn a_version_that_was_replaced_is_never_read_from_the_cache() {
             assert_same(&other, "hot", &body).await;
             assert!(read(&one, "hot", ReadRange::From(4000, Some(4100))).await.unwrap() == body[4000..4100]);
         }
-        assert!(hits(&one) >= before.0 + 2 + 2 && hits(&other) == before.1 + 2, "it was hot each time");
+        assert!(
+            hits(&one) >= before.0 + 2 + 2 && hits(&other) == before.1 + 2,
+            "each version should be served from the cache"
+        );
     }
     let delete = |bucket: &OpenBucket, _| IndexCommand::DeleteObject {
         bucket: bucket.id,
@@ -97,7 +100,10 @@ async fn concurrent_readers_share_work_and_never_see_old_version() {
                 let before = acknowledged.load(Ordering::SeqCst);
                 let found = read(&gateway, "hot", ReadRange::All).await.unwrap();
                 let version = (before..100).find(|version| found == pattern(*version, 40_000));
-                assert!(version.is_some(), "an answer from before version {before}, or of several versions");
+                assert!(
+                    version.is_some(),
+                    "read data older than version {before}, or mixed from several versions"
+                );
             }
         })
     });
@@ -116,7 +122,7 @@ async fn concurrent_readers_share_work_and_never_see_old_version() {
     // What the nodes have yet to answer holds its memory so long.
     let until = Instant::now() + Duration::from_secs(20);
     while gateway.free_bytes() < free {
-        assert!(Instant::now() < until, "{} of {free} bytes came back", gateway.free_bytes());
+        assert!(Instant::now() < until, "only {} of {free} bytes are free again", gateway.free_bytes());
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }

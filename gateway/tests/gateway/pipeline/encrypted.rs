@@ -32,7 +32,10 @@ impl Source for EncryptedBody {
     }
 
     async fn read(&mut self, into: &mut [u8]) -> Result<usize, SourceError> {
-        assert!(!self.2.contains(&into.as_ptr().addr()), "plain text lies where nodes can look");
+        assert!(
+            !self.2.contains(&into.as_ptr().addr()),
+            "plaintext was read into memory that nodes can access"
+        );
         self.0.read(into).await
     }
 
@@ -138,7 +141,7 @@ async fn read(
 async fn assert_same(gateway: &Gateway, key: &str, data_key: &DataKey, body: &[u8]) {
     let found = read(gateway, key, Some(data_key), ReadRange::All).await;
     let found = found.unwrap_or_else(|error| panic!("{key}: {error}"));
-    assert!(found == body, "{key}: {} bytes read back as {} others", body.len(), found.len());
+    assert!(found == body, "{key}: stored {} bytes, read back {} different bytes", body.len(), found.len());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -154,7 +157,7 @@ async fn all_sizes_and_boundary_ranges_read_back() {
     }
     let rows = cluster.stripes().await;
     let live: usize = rows.iter().map(|row| row.live_bytes as usize).sum();
-    assert_eq!(live, sizes.iter().sum::<usize>(), "extents count the objects' own bytes");
+    assert_eq!(live, sizes.iter().sum::<usize>(), "extents should count plaintext bytes");
     assert!(rows.iter().all(|row| row.data_bytes as usize == stored_bytes(row.live_bytes as usize)));
     assert!(rows.iter().any(|row| row.data_bytes as usize == STRIPE_DATA_BYTES_MAX));
     // With a shard of each stripe computed from others, too.
@@ -291,7 +294,10 @@ async fn node_disks_hold_no_plaintext() {
     }
     let slow = Upload::begin(&gateway, "never completed", &data_key).await;
     slow.part(1, Body::new(longer)).await.unwrap();
-    assert!(count_on_disk(&cluster, known) > 11 * MIB / known.len(), "what is not encrypted is found");
+    assert!(
+        count_on_disk(&cluster, known) > 11 * MIB / known.len(),
+        "unencrypted data should be found on disk"
+    );
     assert_eq!(count_on_disk(&cluster, secret), 0);
 }
 
@@ -324,7 +330,7 @@ async fn slow_uploads_have_shorter_stripes_and_leave_memory_for_others() {
         slow.await.unwrap();
         assert_same(&gateway, &format!("slow-{number}"), &data_key, &pattern(number, 11 * MIB)).await;
     }
-    assert!(cluster.stripes().await.len() > 5, "the slow ones have shorter stripes");
+    assert!(cluster.stripes().await.len() > 5, "the slow uploads should have shorter stripes");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -375,6 +381,9 @@ async fn cache_holds_ciphertext() {
         let last = read(&gateway, &key, Some(&data_key), ReadRange::Last(1000)).await.unwrap();
         assert!(last == body[bytes.saturating_sub(1000)..]);
         let rejected = read(&gateway, &key, None, ReadRange::All).await;
-        assert!(matches!(rejected, Err(ReadError::Encrypted(_))), "a hit is cipher text: {rejected:?}");
+        assert!(
+            matches!(rejected, Err(ReadError::Encrypted(_))),
+            "a cache hit should still need the key: {rejected:?}"
+        );
     }
 }

@@ -110,7 +110,7 @@ async fn unmoved_shard_is_read_from_old_location_without_delay() {
         let mut data = ShardIndex::all().take(10);
         data.any(|index| map.home(row, index) == Some(TargetId(14)))
     };
-    assert!(rows.iter().any(moves), "no data shard is to move");
+    assert!(rows.iter().any(moves), "no data shard needs to move");
     let started = Instant::now();
     for seed in 0..12 {
         assert_same(&gateway, &format!("object-{seed}"), &pattern(seed, 100_000)).await;
@@ -164,7 +164,9 @@ async fn slow_node_costs_one_hedge_delay() {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(30), settled).await.expect("all slots are back");
+    tokio::time::timeout(Duration::from_secs(30), settled)
+        .await
+        .expect("the staging slots were not returned");
     put(&gateway, "later", pattern(3, 1000)).await.unwrap();
     assert!(cluster.stripes().await.iter().any(|row| row.data_bytes == 1000 && row.overrides.is_empty()));
 }
@@ -203,7 +205,9 @@ async fn gateway_gets_more_slots_after_others_leave() {
             round_trip(&gateway, "object", 1, 100_000).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(60), most_granted).await.expect("it keeps the few");
+    tokio::time::timeout(Duration::from_secs(60), most_granted)
+        .await
+        .expect("the gateway did not get more slots");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -233,10 +237,7 @@ async fn hung_disk_does_not_affect_sibling_disks() {
     }
     let rows = cluster.stripes().await;
     let mut later = rows.iter().filter(|row| row.data_bytes == 100_001);
-    assert!(
-        later.any(|row| is_at_home(row, 104) == Some(true)),
-        "the node's other disk is written around too"
-    );
+    assert!(later.any(|row| is_at_home(row, 104) == Some(true)), "the node's other disk was avoided too");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -316,7 +317,7 @@ async fn failed_flush_does_not_count_as_durable() {
     let rows = cluster.stripes().await;
     let after: Vec<_> =
         rows.iter().filter(|row| row.overrides.iter().any(|entry| entry.target != TargetId(9))).collect();
-    assert!(!after.is_empty(), "nothing was written elsewhere");
+    assert!(!after.is_empty(), "no shard was written to a substitute");
     let intact = gateway.verify(&rows).await;
     assert!(intact.iter().all(|intact| *intact >= 13), "{intact:?}");
 }
@@ -362,7 +363,11 @@ async fn damage_found_by_reads_is_reported_and_repaired() {
     let eventually = async |what: &str, condition: &dyn Fn() -> bool| {
         let started = Instant::now();
         while !condition() {
-            assert!(started.elapsed() < Duration::from_secs(30), "{what}: {} known", damaged_count());
+            assert!(
+                started.elapsed() < Duration::from_secs(30),
+                "{what}: {} shards known to be damaged",
+                damaged_count()
+            );
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
@@ -481,7 +486,11 @@ async fn two_shard_range_is_reconstructed_when_second_is_late() {
     cluster.disks[&second.0].set_faults(slow);
     let boundary = ReadRange::From(MIB as u64 - 10, Some(MIB as u64 + 10));
     assert!(read(&gateway, "object", boundary).await.unwrap() == body[MIB - 10..MIB + 10]);
-    assert_eq!(gateway.counters().reconstructions.load(Ordering::Relaxed), 1, "the slow one was waited for");
+    assert_eq!(
+        gateway.counters().reconstructions.load(Ordering::Relaxed),
+        1,
+        "the read waited for the slow shard"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -526,7 +535,9 @@ async fn disconnect_before_rejection_leaves_only_garbage() {
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(120), collected).await.expect("its shards are garbage");
+    tokio::time::timeout(Duration::from_secs(120), collected)
+        .await
+        .expect("the stripe was not marked as garbage");
 }
 
 /// Flips a bit: of one parity shard, before that is summed, and of what it rebuilds.

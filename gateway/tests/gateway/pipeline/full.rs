@@ -50,7 +50,9 @@ async fn acknowledged_objects_survive_two_nodes_despite_full_disks() {
     assert_eq!(min_node_tolerance(&cluster).await, Some(2));
 
     fill(&cluster, 7..=7);
-    let rejected = store_until(&cluster, &gateway, &mut stored, 15).await.expect("six nodes are too few");
+    let rejected = store_until(&cluster, &gateway, &mut stored, 15)
+        .await
+        .expect("a PUT should be rejected with only six nodes free");
     let text = rejected.to_string();
     assert!(matches!(rejected, WriteError::Full(_)), "{text}");
     assert!(text.contains("would not survive the loss of 2 nodes") && text.contains("t7 of n7"), "{text}");
@@ -81,6 +83,8 @@ async fn down_nodes_do_not_cause_rejection() {
     assert!(store_until(&cluster, &gateway, &mut stored, 10).await.is_none());
     assert_eq!(min_node_tolerance(&cluster).await, Some(1));
     fill(&cluster, 1..=1);
-    let rejected = store_until(&cluster, &gateway, &mut stored, 15).await.expect("three nodes are too few");
+    let rejected = store_until(&cluster, &gateway, &mut stored, 15)
+        .await
+        .expect("a PUT should be rejected with only three nodes free");
     assert!(rejected.to_string().contains("the loss of a node"), "{rejected}");
 }

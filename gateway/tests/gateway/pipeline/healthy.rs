@@ -70,7 +70,7 @@ async fn fast_etag_depends_on_content_and_md5_is_still_verified() {
         assert_eq!(
             put(&gateway, "object", body.clone()).await.unwrap().summary.etag,
             first,
-            "of the same bytes"
+            "the same data should give the same ETag"
         );
         assert!(first.to_string().ends_with("-1") && first.md5 != md5(&body), "{first}");
         assert!(seen.insert(first.to_string()), "{bytes} bytes");
@@ -78,7 +78,10 @@ async fn fast_etag_depends_on_content_and_md5_is_still_verified() {
             let mut other = body.clone();
             other[last] ^= 1;
             let other = put(&gateway, "object", other).await.unwrap().summary.etag;
-            assert!(seen.insert(other.to_string()), "the last of {bytes} bytes is another");
+            assert!(
+                seen.insert(other.to_string()),
+                "changing the last of {bytes} bytes should change the ETag"
+            );
         }
         let with_md5 = |md5| {
             let mut source = Body::new(body.clone());
@@ -174,7 +177,9 @@ async fn slow_reader_pins_only_its_object_for_a_limited_time() {
         delete(&gateway, &format!("other-{seed}")).await;
     }
     delete(&gateway, "other").await;
-    timeout(limit, rows(3)).await.expect("what was deleted is let go while another object is read");
+    timeout(limit, rows(3))
+        .await
+        .expect("deleted data should be released while another object is being read");
     while let Some(bytes) = reading.body.next().await {
         found.extend_from_slice(&bytes.unwrap());
     }
@@ -183,7 +188,9 @@ async fn slow_reader_pins_only_its_object_for_a_limited_time() {
     let mut reading = gateway.get(&Root, &key, ReadRange::All).await.unwrap();
     reading.body.next().await.unwrap().unwrap();
     delete(&gateway, "read").await;
-    timeout(limit, rows(0)).await.expect("what was deleted is let go while it is read for too long");
+    timeout(limit, rows(0))
+        .await
+        .expect("a deleted object should be released once its read exceeds the time limit");
 }
 
 async fn delete(gateway: &Gateway, key: &str) {
@@ -222,7 +229,7 @@ async fn failed_uploads_are_not_visible() {
     for key in ["cut", "wrong", "large"] {
         assert!(matches!(read(&gateway, key, ReadRange::All).await, Err(ReadError::NoSuchKey)), "{key}");
     }
-    assert_eq!(cluster.stripes().await.len(), 1, "only what is named has a row");
+    assert_eq!(cluster.stripes().await.len(), 1, "only the committed object should have a stripe row");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -313,7 +320,7 @@ async fn slow_uploads_leave_memory_for_others_and_finish() {
         slow.await.unwrap().unwrap();
         assert_same(&gateway, &format!("slow-{number}"), &pattern(number, 11 * MIB)).await;
     }
-    assert!(cluster.stripes().await.len() > 5, "the slow ones have shorter stripes");
+    assert!(cluster.stripes().await.len() > 5, "the slow uploads should have shorter stripes");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -342,7 +349,7 @@ async fn readers_that_pause_leave_memory_for_others_and_finish() {
     let refetched = fetched() - before;
     assert!(
         refetched > 0 && refetched < MIB as u64,
-        "{refetched} bytes for a client that may pause again at once"
+        "refetched {refetched} bytes for a client that may pause again at once"
     );
     for (mut reader, first) in pausing {
         let mut received = vec![first];
@@ -440,7 +447,7 @@ async fn fourteen_slow_nodes_are_awaited_in_parallel() {
         put(&gateway, "object", pattern(2, 100_000)).await.unwrap();
         let fanout =
             Duration::from_nanos(gateway.counters().fanout.wall_nanos.load(Ordering::Relaxed) - before);
-        assert!(fanout >= Duration::from_millis(50), "{fanout:?}: nobody waited for the flushes");
+        assert!(fanout >= Duration::from_millis(50), "{fanout:?}: the fan-out did not wait for the flushes");
         shortest = shortest.min(fanout);
     }
 }

@@ -33,7 +33,7 @@ async fn wait_for_stripe_count(cluster: &Cluster, stripes: usize) {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     };
-    timeout(Duration::from_secs(60), waited).await.expect("what was left is let go");
+    timeout(Duration::from_secs(60), waited).await.expect("the old stripes were not released");
 }
 
 /// Shards that are asked for when all of these are read.
@@ -60,13 +60,16 @@ async fn repacked_lone_objects_are_read_from_one_node() {
         gateway.get(&Root, &ObjectKey::new("image-7").unwrap(), ReadRange::Head).await.unwrap().manifest;
 
     let moved = repack(&gateway).await;
-    assert!(moved >= 20 && moved.is_multiple_of(10), "{moved} of 36: ten in a stripe, by metadata group");
+    assert!(
+        moved >= 20 && moved.is_multiple_of(10),
+        "moved {moved} of 36; expected ten per stripe, per metadata group"
+    );
     wait_for_stripe_count(&cluster, 36 - moved + moved / 10).await;
     assert_eq!(shards_fetched(&gateway, &images).await as usize, moved + 10 * (36 - moved));
     let same =
         gateway.get(&Root, &ObjectKey::new("image-7").unwrap(), ReadRange::Head).await.unwrap().manifest;
-    assert_eq!(same, version, "nothing else of it has changed");
-    assert_eq!(repack(&gateway).await, 0, "once is enough");
+    assert_eq!(same, version, "repacking should not change the manifest");
+    assert_eq!(repack(&gateway).await, 0, "a second round should move nothing");
 }
 
 /// The administrator's wish.
@@ -121,7 +124,7 @@ async fn repacking_frees_sparse_stripes_including_encrypted() {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     };
-    timeout(Duration::from_secs(60), reclaimed).await.expect("what was deleted is let go");
+    timeout(Duration::from_secs(60), reclaimed).await.expect("the deleted objects were not released");
 
     assert_eq!(repack(&gateway).await, 20);
     wait_for_stripe_count(&cluster, 2).await;

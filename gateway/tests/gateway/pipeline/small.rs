@@ -137,7 +137,7 @@ async fn packed_objects_use_little_disk_and_few_nodes() {
         (0..80).map(|number| (format!("image-{number}"), pattern(number, IMAGE_BYTES))).collect();
     put_all(&gateway, &images).await;
     let used = used_bytes(&cluster) as f64 / (images.len() * IMAGE_BYTES) as f64;
-    assert!(used < 1.6, "{used} times their bytes; {:?}", gateway.counters());
+    assert!(used < 1.6, "disk usage is {used} times the object size; {:?}", gateway.counters());
 
     let before = fetched(&gateway);
     for (key, image) in &images {
@@ -150,7 +150,10 @@ async fn packed_objects_use_little_disk_and_few_nodes() {
     let byte = ReadRange::From(50_000, Some(50_001));
     assert!(read(&gateway, key, byte).await.unwrap() == image[50_000..50_001]);
     let after = fetched(&gateway);
-    assert!(after.0 - before.0 == 1 && after.1 - before.1 <= 16 << 10, "one block: {before:?} {after:?}");
+    assert!(
+        after.0 - before.0 == 1 && after.1 - before.1 <= 16 << 10,
+        "expected one block to be fetched: {before:?} {after:?}"
+    );
 
     // Their space comes back with the last one of a stripe.
     let (last, others) = images.split_last().unwrap();
@@ -163,11 +166,11 @@ async fn packed_objects_use_little_disk_and_few_nodes() {
         }
     };
     let limit = Duration::from_secs(60);
-    timeout(limit, rows(1)).await.expect("one stripe is left");
+    timeout(limit, rows(1)).await.expect("one stripe should remain");
     assert_eq!(live_bytes(&cluster).await, IMAGE_BYTES);
     assert_same(&gateway, &last.0, &last.1).await;
     delete(&gateway, &last.0).await;
-    timeout(limit, rows(0)).await.expect("none is left");
+    timeout(limit, rows(0)).await.expect("no stripe should remain");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -178,7 +181,7 @@ async fn lone_object_is_split_over_ten_nodes() {
         let before = used_bytes(&cluster);
         put(&gateway, &bytes.to_string(), pattern(bytes as u64, bytes)).await.unwrap();
         let used = used_bytes(&cluster) - before;
-        assert!(used < 2 * bytes, "{bytes} bytes take {used}");
+        assert!(used < 2 * bytes, "an object of {bytes} bytes uses {used} on disk");
         assert!(cluster.stripes().await.iter().any(|row| row.data_bytes as usize == bytes));
         assert_same(&gateway, &bytes.to_string(), &pattern(bytes as u64, bytes)).await;
     }
@@ -205,7 +208,7 @@ async fn slow_large_uploads_leave_memory_for_small_ones() {
     let limit = Duration::from_secs(10);
     for bytes in [4096, 65_536, 262_144] {
         let quick = put(&gateway, "quick", pattern(2, bytes));
-        timeout(limit, quick).await.unwrap_or_else(|_| panic!("{bytes} bytes wait")).unwrap();
+        timeout(limit, quick).await.unwrap_or_else(|_| panic!("a PUT of {bytes} bytes was blocked")).unwrap();
     }
     assert!(slow.iter().all(|slow| !slow.is_finished()));
     slow.iter().for_each(tokio::task::JoinHandle::abort);

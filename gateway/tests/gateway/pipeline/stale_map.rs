@@ -22,7 +22,7 @@ async fn move_unnoticed(cluster: &Cluster, gateway: &Gateway) {
             return;
         }
     }
-    panic!("the gateway hears of everything");
+    panic!("the gateway's map never became stale");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -49,7 +49,7 @@ async fn stale_map_is_refreshed_transparently() {
         }
     }
     println!("PUT and GET of 3 MiB that were refused first took {took:?}");
-    assert!(!took.is_empty(), "nothing was refused");
+    assert!(!took.is_empty(), "no write was rejected for a stale map");
     current.metadata().refresh_map().await.unwrap();
     let rows = cluster.stripes().await;
     assert_eq!(current.verify(&rows).await, vec![14; rows.len()]);

@@ -219,7 +219,7 @@ impl Cluster {
 
     pub async fn gateway_with(&self, config: GatewayConfig) -> Gateway {
         let gateway = Gateway::start(config).await.unwrap();
-        assert_eq!(gateway.connected_nodes(), self.nodes.len(), "all nodes are connected");
+        assert_eq!(gateway.connected_nodes(), self.nodes.len(), "not all nodes are connected");
         gateway
     }
 
@@ -365,5 +365,5 @@ pub async fn round_trip(gateway: &Gateway, key: &str, seed: u64, bytes: usize) {
 
 pub async fn assert_same(gateway: &Gateway, key: &str, body: &[u8]) {
     let found = read(gateway, key, ReadRange::All).await.unwrap_or_else(|error| panic!("{key}: {error}"));
-    assert!(found == body, "{key}: {} bytes read back as {} others", body.len(), found.len());
+    assert!(found == body, "{key}: stored {} bytes, read back {} different bytes", body.len(), found.len());
 }

@@ -65,7 +65,7 @@ impl RdmaFront {
         match provider {
             Provider::Shm => self.shm.clone(),
             Provider::Tcp => self.tcp.clone(),
-            Provider::Verbs => self.verbs.clone().expect("a device: run this in tools/with-rxe"),
+            Provider::Verbs => self.verbs.clone().expect("no RDMA device: run this test in tools/with-rxe"),
         }
     }
 
@@ -189,7 +189,7 @@ pub async fn send_login(connection: &Connection, login: &Login) -> Option<LoginR
     connection.send(Bytes::from(login.to_bytes())).await.ok()?;
     match connection.recv().await.ok()? {
         Received::Message(message) => Some(LoginResponse::from_bytes(&message).unwrap()),
-        Received::Immediate { .. } => panic!("a gateway writes nothing here"),
+        Received::Immediate { .. } => panic!("unexpected WRITE with immediate during login"),
     }
 }
 
@@ -209,7 +209,7 @@ impl RawClient {
         match send_login(&connection, &login(&secrets, user.0, &date)).await {
             Some(LoginResponse::Accepted(proof)) => assert!(secrets.verify_gateway_proof(proof)),
             Some(LoginResponse::Rejected(error)) => return Err(error),
-            None => panic!("the gateway hung up"),
+            None => panic!("the gateway disconnected during login"),
         }
         let keys = secrets.session_keys();
         let (sealer, opener) = (Sealer::new(keys.to_gateway), Opener::new(keys.to_client));
@@ -247,7 +247,7 @@ impl RawClient {
                 assert!(rest.is_empty());
                 Some(ToClient::from_bytes(message).unwrap())
             }
-            Received::Immediate { .. } => panic!("a gateway writes nothing without a word"),
+            Received::Immediate { .. } => panic!("unexpected WRITE with immediate from the gateway"),
         }
     }
 
@@ -260,7 +260,7 @@ impl RawClient {
     /// The gateway hangs up without another word to this session.
     pub async fn assert_disconnected(&mut self) {
         let ended = tokio::time::timeout(scaled(Duration::from_secs(5)), self.connection.closed()).await;
-        assert!(ended.is_ok(), "the connection still stands");
+        assert!(ended.is_ok(), "the connection is still open");
     }
 
     pub async fn frozen(&self, bytes: &[u8]) -> Frozen {

@@ -23,7 +23,7 @@ pub async fn run(script: &str, arguments: &[&str]) {
         command.args(["--only", &filter]);
     }
     let output = timeout(Duration::from_secs(110), command.kill_on_drop(true).output()).await;
-    let output = output.unwrap_or_else(|_| panic!("{script} takes too long")).unwrap();
+    let output = output.unwrap_or_else(|_| panic!("{script} timed out")).unwrap();
     let text =
         format!("{}{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
     println!("{text}");

@@ -49,7 +49,7 @@ async fn unservable_put_is_501_and_stores_nothing() {
         for path in ["/photos/new", "/photos/old", &format!("/photos/parts?partNumber=1&uploadId={id}")] {
             let response = put(path, &token).send(world.address).await;
             assert_eq!(outcome(&response), (501, "RDMANotSupported".into(), Some("501")), "{path} {token}");
-            assert!(response.text().contains("over HTTP"), "it says what to do: {}", response.text());
+            assert!(response.text().contains("over HTTP"), "the error suggests HTTP: {}", response.text());
         }
     }
     assert_eq!((world.model.counts(), world.model.puts.load(Ordering::SeqCst)), before);

@@ -181,7 +181,7 @@ async fn real_cluster_stores_rdma_uploads() {
             |name: &str| gateway.counters().all().into_iter().find(|(known, _)| known == name).unwrap().1;
         assert_eq!((counter("rdma_token_puts"), counter("rdma_token_gets")), (8, 12));
         assert_eq!((counter("rdma_token_declined"), counter("rdma_token_failed")), (0, 0));
-        assert!(gateway.free_bytes() >= free_before, "the pipelines' memory is back");
+        assert!(gateway.free_bytes() >= free_before, "the pipelines' memory is released");
         let _ = stop.send(());
         running.await.unwrap();
         gateway.shutdown().await;
@@ -426,7 +426,7 @@ async fn no_data_moves_after_an_error_response() {
             let (failing, address) = (call(path), world.address);
             let request_task = tokio::spawn(async move { failing.send(address).await });
             tokio::time::sleep(Duration::from_millis(300) * time_scale()).await;
-            assert!(!request_task.is_finished(), "{method}: answered with transfers on their way");
+            assert!(!request_task.is_finished(), "{method}: responded while transfers were in flight");
             let PairAddress { port, lid, .. } = pair.local();
             let (number, gid, psn) =
                 (gateway_end.queue_pair.number, gateway_end.queue_pair.gid, gateway_end.psn.get());
@@ -434,7 +434,10 @@ async fn no_data_moves_after_an_error_response() {
             assert!(request_task.await.unwrap().status.is_server_error(), "{method}");
             match written {
                 Some(written) => {
-                    assert!(written.end().unwrap()[..1 << 20] == bytes[..1 << 20], "all that was posted");
+                    assert!(
+                        written.end().unwrap()[..1 << 20] == bytes[..1 << 20],
+                        "all posted writes arrived"
+                    );
                 }
                 // The connection has not suffered.
                 None => drop(ok(call("/photos/k"), &world).await),

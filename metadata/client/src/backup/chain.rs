@@ -199,7 +199,7 @@ mod tests {
         assert!(Backup::from_bytes(&incremental.to_bytes()).unwrap() == incremental);
         assert!(
             Catalogue::from_bytes(&incremental.to_bytes()).is_err(),
-            "earlier versions do not take it for theirs"
+            "earlier versions must not accept the new format"
         );
     }
 }

@@ -352,7 +352,7 @@ mod tests {
         let response =
             router.request::<String>(Kind::Heartbeat, MetaGroupId(0), &1, timeout, timeout_error).await;
         assert_eq!(response, Ok("no".to_owned()));
-        assert_eq!(router.leader(MetaGroupId(0)), 1, "the next one begins there");
+        assert_eq!(router.leader(MetaGroupId(0)), 1, "the next request starts at the new leader");
     }
 
     async fn request_error(responses: [Option<Kind>; 2], timeout_error: MetadataError) -> MetadataError {

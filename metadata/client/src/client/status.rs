@@ -144,6 +144,10 @@ mod tests {
         let mut lost = replicas([9, 9, 9]);
         let (_, third) = lost.replicas.last_mut().unwrap();
         third.groups = vec![GroupStatus { term: 0, voters: Vec::new(), ..view(0) }];
-        assert_eq!((lost.voters(&view(9)), lost.tolerated_failures()), ((2, 0), Some(0)), "its store is new");
+        assert_eq!(
+            (lost.voters(&view(9)), lost.tolerated_failures()),
+            ((2, 0), Some(0)),
+            "a replica with a new store does not count"
+        );
     }
 }

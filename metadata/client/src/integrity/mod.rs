@@ -158,7 +158,7 @@ mod tests {
         let contents = half_written.len() - 60;
         half_written[contents..contents + 8].fill(0);
         fs::write(table.with_file_name("77"), half_written).unwrap();
-        check_tables(dir.path()).expect("no list names it");
+        check_tables(dir.path()).expect("unlisted tables are ignored");
     }
 
     /// Whether so far from the end stands what fjall looks at itself, or nobody needs: the marks and versions, and the contents' length.

@@ -368,7 +368,7 @@ mod tests {
     fn membership_is_unstable_during_change() {
         let settled = |sets: &[&[u64]], leader| is_stable(&membership(sets), leader);
         assert!(settled(&[&[1, 2, 3]], 1));
-        assert!(!settled(&[&[2, 3]], 1), "it is to step down");
+        assert!(!settled(&[&[2, 3]], 1), "a removed leader must step down");
         assert!(!settled(&[&[1, 2, 3], &[1, 2, 4]], 1));
     }
 }

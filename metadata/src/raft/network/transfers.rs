@@ -127,7 +127,7 @@ mod tests {
         let peers = INTERRUPTED_MAX as u64 + 1;
         (1..=peers).for_each(|peer| transfers.suspend(1, peer, copy(peer)));
         assert!(transfers.take(1, 1, Vote::new(1, 1)).is_none(), "the oldest");
-        assert!(transfers.take(1, 2, Vote::new(2, 1)).is_none(), "it was another leader's");
+        assert!(transfers.take(1, 2, Vote::new(2, 1)).is_none(), "a copy from another term must not resume");
         assert_eq!(transfers.take(1, 3, Vote::new(1, 1)).map(|copy| copy.session), Some(3));
         transfers.expire(Instant::now() + 2 * RESUME_TIMEOUT.scaled());
         assert!(transfers.take(1, 4, Vote::new(1, 1)).is_none());

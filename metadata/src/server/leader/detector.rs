@@ -300,7 +300,7 @@ mod tests {
         leader.advance(1, &[5]);
         assert_eq!(leader.state(5), NodeState::Down);
         leader.advance(1, &[]);
-        assert_eq!(leader.state(5), NodeState::Up, "it was away for a moment");
+        assert_eq!(leader.state(5), NodeState::Up, "a briefly silent node is up again");
         leader.advance(60, &[5]);
         assert_eq!(leader.state(5), NodeState::Down);
         leader.advance(1, &[5]);
@@ -314,7 +314,7 @@ mod tests {
         let mut leader = MockLeader::new(14);
         leader.advance(10, &[]);
         leader.advance_opening(3, 5, &[]);
-        assert_eq!(leader.state(5), NodeState::Up, "it was away for a moment");
+        assert_eq!(leader.state(5), NodeState::Up, "a short delay does not mark the node down");
         leader.advance_opening(350, 5, &[]);
         assert_eq!(leader.state(5), NodeState::Down);
         leader.advance(1, &[]);
@@ -334,7 +334,7 @@ mod tests {
         );
         assert_eq!(leader.state(5), NodeState::Down);
         leader.advance(61, &[5]);
-        assert_eq!(leader.state(5), NodeState::Out, "it is silent");
+        assert_eq!(leader.state(5), NodeState::Out, "a silent node is marked out");
     }
 
     #[test]
@@ -343,7 +343,7 @@ mod tests {
         leader.advance(120, &[1, 2, 3, 4, 5]);
         assert_eq!((leader.count(NodeState::Down), leader.count(NodeState::Out)), (5, 0));
         leader.advance(1, &[1, 2, 3, 4]);
-        assert_eq!((leader.state(5), leader.count(NodeState::Out)), (NodeState::Up, 4), "ten are left");
+        assert_eq!((leader.state(5), leader.count(NodeState::Out)), (NodeState::Up, 4), "ten shards remain");
         // Nothing has been rebuilt yet: a fifth one would take shards that are needed for it.
         leader.advance(120, &[1, 2, 3, 4, 6]);
         assert_eq!(leader.state(6), NodeState::Down);
@@ -383,7 +383,11 @@ mod tests {
         leader.now += Duration::from_secs(61);
         (6..=14).for_each(|node| leader.heartbeat(node, &[]));
         leader.detect();
-        assert_eq!((leader.count(NodeState::Down), leader.count(NodeState::Out)), (5, 0), "nine are left");
+        assert_eq!(
+            (leader.count(NodeState::Down), leader.count(NodeState::Out)),
+            (5, 0),
+            "only nine shards remain"
+        );
     }
 
     #[test]
@@ -413,7 +417,7 @@ mod tests {
         assert_eq!(leader.state(5), NodeState::Down);
         (leader.since, leader.heartbeats) = (leader.now, BTreeMap::new());
         leader.detect();
-        assert_eq!(leader.state(5), NodeState::Down, "it was not heard");
+        assert_eq!(leader.state(5), NodeState::Down, "the node has sent no heartbeat");
         leader.advance(60, &[5]);
         assert_eq!(leader.state(5), NodeState::Down);
         leader.advance(1, &[5]);
@@ -430,10 +434,10 @@ mod tests {
         assert_eq!(
             (leader.state(5), leader.count(NodeState::Up)),
             (NodeState::Down, 13),
-            "it died with the last one"
+            "the node failed with the previous leader"
         );
         leader.advance(4, &[6]);
-        assert_eq!(leader.state(6), NodeState::Down, "this one was heard before");
+        assert_eq!(leader.state(6), NodeState::Down, "the normal timeout applies after the first heartbeat");
     }
 
     #[test]
@@ -443,7 +447,7 @@ mod tests {
         let leases = [(LeaseId(1), "a".to_owned()), (LeaseId(2), "b".to_owned())];
         let mut holders = BTreeMap::from([(LeaseId(9), started)]);
         assert_eq!(expire_leases(&mut holders, &leases, at(0), limits), []);
-        assert_eq!(holders.len(), 2, "one that has ended is not remembered");
+        assert_eq!(holders.len(), 2, "ended leases are forgotten");
         holders.insert(LeaseId(2), at(50));
         assert_eq!(expire_leases(&mut holders, &leases, at(60), limits), []);
         assert_eq!(expire_leases(&mut holders, &leases, at(61), None), []);

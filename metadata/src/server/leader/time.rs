@@ -239,7 +239,11 @@ mod tests {
         assert_eq!(reached(&[right, None]), None);
         assert_eq!(reached(&[right, None, None]), None);
         assert_eq!(reached(&[right, unset, unset]), None);
-        assert_eq!(reached(&[right, ahead, None]), Some(NOON_MS + 2000), "both of them have reached it");
+        assert_eq!(
+            reached(&[right, ahead, None]),
+            Some(NOON_MS + 2000),
+            "both responding nodes have reached this time"
+        );
         assert_eq!(reached(&[right]), Some(NOON_MS + 2000));
     }
 
@@ -250,7 +254,7 @@ mod tests {
         let mut tracker = TimeTracker::default();
         tracker.observe(0, started);
         assert!(tracker.is_due(started));
-        assert_eq!(tracker.next(NOON_MS, started), Some(NOON_MS), "nobody knows better");
+        assert_eq!(tracker.next(NOON_MS, started), Some(NOON_MS), "the first time is taken from the nodes");
         tracker.set(NOON_MS, started);
         assert!(!tracker.is_due(at(29)) && tracker.is_due(at(30)));
         let ahead = NOON_MS + 3650 * DAY_MS;

@@ -188,7 +188,7 @@ mod tests {
                 let replicas = &mut groups.get_mut(&group).unwrap().replicas;
                 assert!(replicas.remove(&from) && replicas.insert(to));
                 moves += 1;
-                assert!(moves <= 3 * usize::from(count), "it never ends");
+                assert!(moves <= 3 * usize::from(count), "rebalancing does not converge");
             }
             let group_count =
                 |host: &u64| groups.values().filter(|group| group.replicas.contains(host)).count();

@@ -84,12 +84,12 @@ mod tests {
         assert!(!stalled.avoids(4, start + 9 * MINUTE));
         let end = start + 10 * MINUTE;
         assert!(stalled.should_abort(&move_to(4), &rejected(), end));
-        assert!(stalled.should_abort(&move_to(4), &rejected(), end), "group 0 may not have decided");
-        let aborted = GroupMove { is_cancelled: true, ..move_to(4) };
         assert!(
-            !stalled.should_abort(&aborted, &rejected(), end),
-            "it is taken back, however long that takes"
+            stalled.should_abort(&move_to(4), &rejected(), end),
+            "group 0 may not have committed the abort"
         );
+        let aborted = GroupMove { is_cancelled: true, ..move_to(4) };
+        assert!(!stalled.should_abort(&aborted, &rejected(), end), "a rollback is never aborted");
         // The same move, by command.
         assert!(!stalled.should_abort(&move_to(4), &rejected(), end + MINUTE));
         assert!(stalled.avoids(4, end + 59 * MINUTE) && !stalled.avoids(5, end));

@@ -221,7 +221,7 @@ mod tests {
         let tables = server.core.group(1).unwrap().machine.tables();
         let has_readers = || matches!(&*tables, Tables::Index(store) if store.has_readers());
         while !server.core.exports.0.lock().is_empty() || has_readers() {
-            assert!(started.elapsed() < TIMEOUT, "it goes on");
+            assert!(started.elapsed() < TIMEOUT, "the exports did not end");
             tokio::time::sleep(POLL_INTERVAL).await;
         }
         drop(tables);

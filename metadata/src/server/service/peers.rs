@@ -309,7 +309,10 @@ mod tests {
             };
             timeout(TIMEOUT, voted).await.unwrap();
         }
-        assert!(!leader.liveness().confirm_leadership().await, "it does not know yet that it was replaced");
+        assert!(
+            !leader.liveness().confirm_leadership().await,
+            "a replaced leader must not confirm its leadership"
+        );
         drop(held);
         futures::future::join_all(servers.into_iter().map(MetadataServer::shutdown)).await;
     }
@@ -329,7 +332,7 @@ mod tests {
         let busy = snapshots.slots[0].lock().await;
         assert!(busy.is_some() && snapshots.slots[1].lock().await.is_some());
         snapshots.expire(last_activity + 2 * IDLE_TIMEOUT.scaled());
-        assert!(busy.is_some(), "it may be just written");
+        assert!(busy.is_some(), "a locked slot may be in use");
         assert!(snapshots.slots[1].lock().await.is_none());
     }
 
@@ -368,8 +371,12 @@ mod tests {
         let mut others = snapshots.reservation();
         others.add(1 << 60, u64::MAX).unwrap();
         assert_eq!(send_first_chunk(&connection).await, Ok(Kind::Rejected));
-        assert_eq!(snapshots.total_bytes.load(Ordering::Relaxed), 1 << 60, "nothing is left of it");
-        assert_eq!(send_first_chunk(&connection).await, Err(Kind::Rejected), "it is not sent again at once");
+        assert_eq!(snapshots.total_bytes.load(Ordering::Relaxed), 1 << 60, "the reservation is released");
+        assert_eq!(
+            send_first_chunk(&connection).await,
+            Err(Kind::Rejected),
+            "an immediate retry is rejected"
+        );
         drop(others);
         snapshots.disk_full_at.lock().clear();
         assert_eq!(send_first_chunk(&connection).await, Ok(Kind::Done));

@@ -140,7 +140,7 @@ mod tests {
         assert!((CONFIG_BYTES_MAX * 9 / 10..MESSAGE_BYTES_MAX * 4 / 5).contains(&bytes), "{bytes}");
 
         let put = |user| ClusterCommand::PutUser { user };
-        assert!(fits(&config, &create(&name(0))), "it may have been sent before");
+        assert!(fits(&config, &create(&name(0))), "a retry always fits");
         assert!(fits(&config, &put(User { enabled: false, ..user("a", "short") })));
         let long = "long".repeat(100);
         assert!(!fits(&config, &put(user("a", &long))));

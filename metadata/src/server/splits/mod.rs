@@ -82,7 +82,7 @@ mod tests {
         assert_eq!(
             log.pinned_after(one, child),
             None,
-            "a disk without room for a copy is not filled by the log"
+            "the log must not fill a disk that has no space for a copy"
         );
     }
 }

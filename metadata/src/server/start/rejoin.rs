@@ -237,7 +237,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let data_dir = dir.path().join("data");
         move_aside(&data_dir).unwrap();
-        assert!(!data_dir.join(LOST_DIR).exists(), "there was nothing");
+        assert!(!data_dir.join(LOST_DIR).exists(), "there was nothing to move");
         for generation in ["first", "second"] {
             fs::create_dir(data_dir.join("log")).unwrap();
             fs::write(data_dir.join("log/db"), generation).unwrap();

@@ -81,9 +81,13 @@ mod tests {
         assert_eq!(
             *clamp_dates(&put(40, 70, true), 100),
             put(100, 130, true),
-            "for as long as the bucket says"
+            "the bucket's default retention keeps its duration"
         );
-        assert_eq!(*clamp_dates(&put(40, 170, false), 100), put(100, 170, false), "until its client says");
+        assert_eq!(
+            *clamp_dates(&put(40, 170, false), 100),
+            put(100, 170, false),
+            "an explicit retention date is unchanged"
+        );
         assert!(matches!(clamp_dates(&put(100, 130, true), 100), Cow::Borrowed(_)));
     }
 }

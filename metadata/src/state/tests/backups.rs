@@ -43,7 +43,7 @@ proptest! {
             }
             let (table, mut stored) = (store.freeze().unwrap(), Vec::new());
             if let Some(since) = since.replace(entry) {
-                let changed = store.changed(since, entry).unwrap().expect("all of it was noted");
+                let changed = store.changed(since, entry).unwrap().expect("the change log covers all entries");
                 write_increment(&*table, &changed, &mut stored).unwrap();
                 read_increment(&mut &*stored, &mut |changes| restored.commit(changes)).unwrap();
             } else {
@@ -80,7 +80,7 @@ fn one_concurrent_begin_wins_and_newest_complete_backups_are_kept() {
     assert_eq!(known.kept.iter().map(|kept| kept.number).collect::<Vec<_>>(), [6, 7, 9]);
     assert_eq!((known.kept.len(), known.last_started), (BACKUPS_KEPT, 9));
     let obsolete: Vec<u64> = (1..=12).filter(|number| known.is_obsolete(*number)).collect();
-    assert_eq!(obsolete, [1, 2, 3, 4, 5, 8], "what is kept, or newer, stays");
+    assert_eq!(obsolete, [1, 2, 3, 4, 5, 8], "kept and newer backups are not obsolete");
 }
 
 /// A backup that was cut at this log index, and is whole now.
@@ -111,7 +111,7 @@ fn incrementals_are_kept_with_their_base_and_finish_during_a_full_backup() {
     let mut zero = GroupZero::new();
     let increment = zero.begin(false);
     let rejected = zero.run(finished(increment, 1, false, 0));
-    assert_eq!(rejected, Err(ClusterRejection::BackupSuperseded), "there is nothing to follow on");
+    assert_eq!(rejected, Err(ClusterRejection::BackupSuperseded), "an incremental backup needs a full one");
     let first = zero.begin(true);
     zero.run(finished(first, 10, true, 0)).unwrap();
     for applied in [20, 30] {
@@ -128,13 +128,13 @@ fn incrementals_are_kept_with_their_base_and_finish_during_a_full_backup() {
     let series = backup_series(&zero.table).unwrap();
     assert!(!series.is_full_in_progress());
     let newest = series.backups.newest().unwrap();
-    assert_eq!((newest.number, newest.applied.len()), (next, 1), "it was cut later");
+    assert_eq!((newest.number, newest.applied.len()), (next, 1), "the incremental backup was taken later");
     assert_eq!(zero.kept(), [2, 3, 4, 5, 6]);
     // Another one that was given up for dead.
     let (dead, third) = (zero.begin(true), zero.begin(true));
     assert_eq!(zero.run(finished(dead, 50, true, 0)), Err(ClusterRejection::BackupSuperseded));
     zero.run(finished(third, 50, true, 45)).unwrap();
-    assert_eq!(zero.kept(), [5, 6, 8], "to go back to 45 takes the second and what follows on it");
+    assert_eq!(zero.kept(), [5, 6, 8], "restoring to 45 needs the second full backup and its successors");
     // However much is given up, two full ones are left; and however little, no more than so many.
     for at in 0..10 {
         let number = zero.begin(true);
@@ -143,7 +143,11 @@ fn incrementals_are_kept_with_their_base_and_finish_during_a_full_backup() {
         assert_eq!(full, if at < 8 { (3 + at as usize).min(FULL_KEPT_MAX) } else { 2 });
     }
     let late = ClusterCommand::FinishBackup { backup: info(zero.begin(false)) };
-    assert_eq!(zero.run(late), Err(ClusterRejection::BackupSuperseded), "it was begun below level 3");
+    assert_eq!(
+        zero.run(late),
+        Err(ClusterRejection::BackupSuperseded),
+        "the backup was started below level 3"
+    );
 }
 
 #[test]
@@ -241,11 +245,11 @@ fn fences_resume_unless_a_group_is_too_far_behind() {
     assert_eq!(
         pending_fences(&restored, groups[1], 1).unwrap()[0].0,
         behind + 1,
-        "what it lacks comes first"
+        "the missing fences come first"
     );
     assert!(
         backups(&restored).unwrap().last_started > 0,
-        "others may have begun backups that nobody here knows"
+        "backups unknown to this replica may have been started"
     );
 
     // One that group 0 has not heard of; and one of which all others had everything.

@@ -11,9 +11,9 @@ fn duplicate_commit_after_another_put_applies_once() {
     assert_eq!(replica.apply(&first), Ok(IndexDone::Done));
     assert_eq!(replica.apply(&put_envelope(id(2, 1), "k", 200, etag(2))), Ok(IndexDone::Done));
     let before = replica.table.clone();
-    assert_eq!(replica.apply(&first), Ok(IndexDone::Done), "its first reply");
-    assert_eq!(replica.object("k"), Some((id(2, 1), 200)), "and the second PUT stays");
-    assert_eq!(replica.table, before, "nothing changed at all");
+    assert_eq!(replica.apply(&first), Ok(IndexDone::Done), "a duplicate should get the original reply");
+    assert_eq!(replica.object("k"), Some((id(2, 1), 200)), "the second PUT should remain");
+    assert_eq!(replica.table, before, "a duplicate should change no rows");
 }
 
 #[test]
@@ -37,7 +37,11 @@ fn late_duplicate_is_not_applied_after_bucket_reopens() {
     let put = put_envelope(id(1, 1), "k", 5, etag(1));
     assert_eq!(replica.apply(&put), Err(IndexRejection::BucketClosed));
     replica.fence(Fence::BucketReopened(BUCKET));
-    assert_eq!(replica.apply(&put), Err(IndexRejection::BucketClosed), "its sender was told so");
+    assert_eq!(
+        replica.apply(&put),
+        Err(IndexRejection::BucketClosed),
+        "a duplicate should get the recorded rejection"
+    );
     assert_eq!(replica.apply(&put_envelope(id(1, 2), "k", 5, etag(1))), Ok(IndexDone::Done));
     replica.fence(Fence::BucketRemoved(BUCKET));
     assert_eq!(replica.apply(&put_envelope(id(1, 3), "k", 5, etag(1))), Err(IndexRejection::BucketClosed));
@@ -92,7 +96,10 @@ fn watermark_prunes_replies_and_rejects_older_ids() {
         let (row, extent) = stripe(id(1, 7), 5, 5);
         (*stripes, manifest.body) = (vec![row], Body::Extents(vec![extent]));
     }
-    assert!(matches!(replica.apply(&late), Err(IndexRejection::Malformed(_))), "a stripe that was given up");
+    assert!(
+        matches!(replica.apply(&late), Err(IndexRejection::Malformed(_))),
+        "a stripe below the watermark should be rejected"
+    );
     // A smaller watermark changes nothing.
     let before = replica.table.clone();
     replica.watermark(1, 3, 0).unwrap();
@@ -229,16 +236,20 @@ fn shard_written_by_old_map_gets_override_if_slot_moved() {
             crate::state::rows::get(&replica.table, Space::Stripes, &row.to_bytes()).unwrap().unwrap();
         row.overrides.iter().map(|entry| (entry.index.get(), entry.target.0)).collect::<Vec<_>>()
     };
-    assert_eq!(overrides(1, 1, Vec::new()), [(3, 30), (9, 90)], "slot 4 came back home");
+    assert_eq!(overrides(1, 1, Vec::new()), [(3, 30), (9, 90)], "slot 4 moved back, so it needs no override");
     assert_eq!(overrides(2, 2, Vec::new()), [(3, 31), (9, 90)]);
     assert_eq!(overrides(3, 5, Vec::new()), [(4, 41)]);
     assert_eq!(overrides(4, 6, Vec::new()), []);
-    assert_eq!(overrides(5, 9, Vec::new()), [], "a newer map than this group knows");
+    assert_eq!(overrides(5, 9, Vec::new()), [], "a newer epoch than the group's needs no overrides");
     let own = vec![
         Override { index: at(3), target: TargetId(77) },
         Override { index: at(13), target: TargetId(78) },
     ];
-    assert_eq!(overrides(6, 1, own), [(3, 77), (9, 90), (13, 78)], "its own overrides stay");
+    assert_eq!(
+        overrides(6, 1, own),
+        [(3, 77), (9, 90), (13, 78)],
+        "the command's own overrides should be kept"
+    );
     // Far too old: refused, and not recorded.
     for epoch in 10..10 + 256 {
         moved(&mut replica, epoch, vec![slot(7, 0, 1, 2)]);
@@ -299,5 +310,8 @@ fn shared_stripe_lives_until_last_object_is_deleted() {
     if let IndexCommand::PutObject { stripes, .. } = &mut other.command {
         stripes[0].digests[3].0[0] ^= 1;
     }
-    assert!(matches!(replica.apply(&other), Err(IndexRejection::Malformed(_))), "not the same bytes");
+    assert!(
+        matches!(replica.apply(&other), Err(IndexRejection::Malformed(_))),
+        "a stripe with different digests should be rejected"
+    );
 }

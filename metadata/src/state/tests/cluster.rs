@@ -98,18 +98,26 @@ fn bucket_names_are_unique_and_ids_are_not_reused() {
 
     let close = ClusterCommand::CloseBucket { bucket: bucket.id };
     let Ok(ClusterDone::Closing { round }) = group_0.run(close.clone()) else { panic!() };
-    assert_eq!(group_0.run(close.clone()), Ok(ClusterDone::Closing { round }), "joins the round");
+    assert_eq!(
+        group_0.run(close.clone()),
+        Ok(ClusterDone::Closing { round }),
+        "a second close should join the same round"
+    );
     let config = cluster_config(&group_0.table).unwrap();
     assert_eq!(config.buckets[&bucket.name].state, BucketState::Closing);
     assert!(config.version > version);
     let finish = |round, empty| ClusterCommand::FinishCloseBucket { bucket: bucket.id, round, empty };
     assert_eq!(group_0.run(finish(round, false)), Ok(ClusterDone::Done));
-    assert_eq!(group_0.run(finish(round, true)), Err(ClusterRejection::NotClosing), "it is open again");
+    assert_eq!(
+        group_0.run(finish(round, true)),
+        Err(ClusterRejection::NotClosing),
+        "the bucket should have been reopened"
+    );
     let Ok(ClusterDone::Closing { round: second }) = group_0.run(close) else { panic!() };
     assert_eq!(
         group_0.run(finish(round, true)),
         Err(ClusterRejection::NotClosing),
-        "what was found in another round"
+        "the result of an earlier round should be rejected"
     );
     assert_eq!(group_0.run(finish(second, true)), Ok(ClusterDone::Done));
     assert_eq!(group_0.run(finish(second, true)), Err(ClusterRejection::NoSuchBucket));
@@ -190,7 +198,7 @@ fn scrub_requests_are_numbered_and_deduplicated() {
     assert_eq!(
         group_0.send(last, &ClusterCommand::Scrub),
         Ok(ClusterDone::Scrub(1)),
-        "the first reply again"
+        "a duplicate should get the original reply"
     );
     assert_eq!(query_cluster(&group_0.table).unwrap().scrub, 2);
 }

@@ -243,6 +243,6 @@ fn the_change_log_is_trimmed_and_reports_gaps() {
     .unwrap();
     assert!(
         !reaches(&group_0, version) && !reaches(&group_0, version + 1),
-        "a restored state is loaded again"
+        "a restore should force a full reload"
     );
 }

@@ -53,7 +53,7 @@ fn stripe_is_gone_only_when_no_commit_can_reference_it() {
     stripes[0].id = stripe_id(1, 3999);
     manifest.body = Body::Extents(vec![Extent { stripe: stripe_id(1, 3999), offset: 0, bytes: 5 }]);
     let late = IndexCommand::PutObject { bucket, key, precondition, manifest, stripes };
-    assert!(replica.run(id(1, 5), late).is_err(), "what was called gone stays gone");
+    assert!(replica.run(id(1, 5), late).is_err(), "a stripe reported as garbage must never be committed");
 
     // Replaced: its row stays for as long as somebody may read it.
     replica.run(id(1, 6), delete_command("k")).unwrap();
@@ -101,7 +101,7 @@ fn bootstrap_mark_is_replaced_only_by_compare_and_swap() {
     assert_eq!(
         set_mark(None, second),
         Ok(ClusterDone::StateMark(first)),
-        "one of several that come together"
+        "the first of several concurrent marks should win"
     );
     assert_eq!(set_mark(Some(9), second), Ok(ClusterDone::StateMark(first)));
     assert_eq!(set_mark(Some(1), all), Ok(ClusterDone::StateMark(all)));
@@ -123,7 +123,7 @@ fn lease_holder_sees_pending_and_releasable_rows() {
     let held = Some(PendingRelease { since, is_releasable: false });
     assert_eq!(waiting(&replica), held);
     replica.watermark(1, 0, since).unwrap();
-    assert_eq!(waiting(&replica), held, "the other lease may read it");
+    assert_eq!(waiting(&replica), held, "the other lease may still be reading");
     replica.watermark(2, 0, since).unwrap();
     let mut rounds = 0;
     while let Some(left) = waiting(&replica) {
@@ -131,6 +131,6 @@ fn lease_holder_sees_pending_and_releasable_rows() {
         replica.watermark(2, 0, since).unwrap();
         rounds += 1;
     }
-    assert!((2..9).contains(&rounds), "900 stripes go a part at a time: {rounds}");
+    assert!((2..9).contains(&rounds), "900 stripes should be released in batches: {rounds}");
     assert_eq!(replica.live(), []);
 }

@@ -67,11 +67,15 @@ fn new_nodes_get_slots_only_after_admission() {
     group_0.register(15, &[15]).unwrap();
     group_0.register(16, &[16]).unwrap();
     assert_eq!(map(&group_0).groups, before.groups);
-    assert_eq!(rebalance(&mut group_0), 0, "nobody was let in");
+    assert_eq!(rebalance(&mut group_0), 0, "no node has been admitted yet");
     let admit =
         |nodes: &[u32]| ClusterCommand::AdmitNodes { nodes: nodes.iter().copied().map(NodeId).collect() };
     assert_eq!(group_0.run(admit(&[15, 99])), Err(ClusterRejection::NoSuchNode));
-    assert_eq!(map(&group_0).targets[&TargetId(15)].state, TargetState::Held, "refused as a whole");
+    assert_eq!(
+        map(&group_0).targets[&TargetId(15)].state,
+        TargetState::Held,
+        "the command should be rejected as a whole"
+    );
     group_0.run(admit(&[15, 16])).unwrap();
     let moved = rebalance(&mut group_0);
     let after = map(&group_0);
@@ -104,7 +108,7 @@ fn stale_or_invalid_step_moves_nothing() {
         (TargetId(15), &[from][..])
     );
     group_0.run(step(then.epoch, TargetId(15), from.0)).unwrap();
-    assert_eq!(map(&group_0).groups, then.groups, "it is not whole yet");
+    assert_eq!(map(&group_0).groups, then.groups, "an unrepaired slot should not move again");
 }
 
 #[test]
@@ -118,7 +122,7 @@ fn draining_node_serves_and_is_removable_only_when_empty() {
     let held = slots_of(&map(&group_0), 5);
     group_0.run(ClusterCommand::DrainNode { node: NodeId(5) }).unwrap();
     assert!(map(&group_0).is_usable(TargetId(5)) && !map(&group_0).accepts_shards(TargetId(5)));
-    assert_eq!(map(&group_0).groups_at_full_width(), 64, "nothing is lost");
+    assert_eq!(map(&group_0).groups_at_full_width(), 64, "draining should not degrade any group");
     assert_eq!(
         group_0.run(remove.clone()),
         Err(ClusterRejection::NodeStillNeeded { node: NodeId(5), slots: held as u32 })
@@ -166,7 +170,7 @@ fn replacement_takes_only_the_replaced_nodes_slots() {
     let remove = ClusterCommand::RemoveNode { node: NodeId(5) };
     assert!(
         matches!(group_0.run(remove.clone()), Err(ClusterRejection::NodeStillNeeded { slots: 64, .. })),
-        "as a source"
+        "the node should still be needed as a repair source"
     );
     repair_all(&mut group_0);
     group_0.run(remove).unwrap();
@@ -210,14 +214,14 @@ fn commit_with_shards_on_closed_node_is_rejected() {
         }
         replica.apply(&put)
     };
-    assert!(put(&mut replica, 1, before).is_ok(), "its shard on node 5 is an override");
+    assert!(put(&mut replica, 1, before).is_ok(), "the shard on node 5 should become an override");
     group_0.run(close).unwrap();
     group_0.apply_fences(GROUP, &mut replica);
     assert!(matches!(put(&mut replica, 2, before), Err(IndexRejection::StaleEpoch { .. })));
-    assert!(put(&mut replica, 3, now).is_ok(), "it has nothing there");
+    assert!(put(&mut replica, 3, now).is_ok(), "a stripe placed by the current map has no shard on node 5");
     group_0.run(ClusterCommand::AdmitNodes { nodes: vec![NodeId(5)] }).unwrap();
     group_0.apply_fences(GROUP, &mut replica);
-    assert!(put(&mut replica, 4, before).is_ok(), "it stays after all");
+    assert!(put(&mut replica, 4, before).is_ok(), "readmitting the node should reopen it");
     let state = |state| ClusterCommand::SetNodeState { node: NodeId(5), state };
     group_0.run(state(NodeState::Out)).unwrap();
     repair_all(&mut group_0);
@@ -226,5 +230,5 @@ fn commit_with_shards_on_closed_node_is_rejected() {
     assert!(matches!(put(&mut replica, 5, before), Err(IndexRejection::StaleEpoch { .. })));
     group_0.run(state(NodeState::Up)).unwrap();
     group_0.apply_fences(GROUP, &mut replica);
-    assert!(put(&mut replica, 6, before).is_ok(), "it was brought back before it was removed");
+    assert!(put(&mut replica, 6, before).is_ok(), "returning the node to service should reopen it");
 }

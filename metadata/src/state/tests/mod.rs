@@ -201,7 +201,11 @@ impl Replica {
         let query = IndexQuery::Object { bucket: BUCKET, key: key(name), range: Some((0, u64::MAX)) };
         let IndexResponse::Object(view) = self.query(&query) else { panic!("another answer") };
         let view = view?;
-        assert_eq!(covered(&view.segments), view.manifest.size, "{name}: segments without a gap");
+        assert_eq!(
+            covered(&view.segments),
+            view.manifest.size,
+            "{name}: the segments should cover the whole object"
+        );
         Some((view.manifest.version, view.manifest.size))
     }
 

@@ -116,7 +116,9 @@ impl Model {
                     return Ok(IndexDone::Completed { version, etag });
                 }
                 let (_, stored) = self.uploads.get(upload).ok_or(IndexRejection::NoSuchUpload)?;
-                let Body::Parts { parts, .. } = &manifest.body else { panic!("not what was sent") };
+                let Body::Parts { parts, .. } = &manifest.body else {
+                    panic!("a completion must have a body of parts")
+                };
                 if parts.is_empty() {
                     return Err(IndexRejection::Malformed(
                         "a completed object must consist of its upload's parts, and its version must be the command id".into(),
@@ -147,7 +149,7 @@ impl Model {
             | IndexCommand::SpreadShards { .. }
             | IndexCommand::ListStripes { .. }
             | IndexCommand::CountUsage { .. } => panic!("not sent by clients"),
-            other => panic!("no command of a bucket without versions: {other:?}"),
+            other => panic!("unexpected command for an unversioned bucket: {other:?}"),
         }
     }
 
@@ -250,7 +252,7 @@ impl Harness {
                 if self.model.objects.values().all(|(known, _, _)| *known != version));
             assert!(
                 forgotten && reply == Err(IndexRejection::NoSuchUpload),
-                "{envelope:?}: {reply:?}, not {expected:?}"
+                "{envelope:?}: got {reply:?}, expected {expected:?}"
             );
             self.model.replies.insert(envelope.id, reply);
         }
@@ -379,6 +381,6 @@ proptest! {
     fn the_state_machine_does_what_the_model_does(ops in ops(120)) {
         let once = replay(&ops);
         let again = replay(&ops);
-        prop_assert!(once.table == again.table, "the same commands, the same rows");
+        prop_assert!(once.table == again.table, "the same commands should produce the same rows");
     }
 }

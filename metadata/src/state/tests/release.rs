@@ -54,7 +54,7 @@ fn release_is_bounded_per_command_and_keeps_up_without_watermarks() {
     let index = replica.index;
     replica.watermark(1, 0, index).unwrap();
     replica.watermark(2, 0, index).unwrap();
-    assert_eq!(replica.readable("huge", id(1, 1)), None, "half of it is gone");
+    assert_eq!(replica.readable("huge", id(1, 1)), None, "a partly released version should be unreadable");
     let left = replica.rows(Space::Stripes);
     assert_eq!(left, 4000 - 256, "one round");
     replica.watermark(1, 0, index).unwrap();

@@ -88,19 +88,23 @@ fn repack_preserves_object_and_releases_old_extents() {
     replica.apply(&put_envelope(id(1, 1), "k", image, etag(1))).unwrap();
     let (repack, late) = (repack_command(&replica, id(1, 2), "k"), repack_command(&replica, id(2, 3), "k"));
     assert_eq!(replica.run(id(1, 2), repack), Ok(IndexDone::Done));
-    assert_eq!(replica.object("k"), Some((id(1, 1), image)), "the same version");
-    assert_eq!(replica.live().len(), 2, "who reads it finds the bytes where they were");
+    assert_eq!(replica.object("k"), Some((id(1, 1), image)), "the version should be unchanged");
+    assert_eq!(replica.live().len(), 2, "the old stripe should stay for readers");
     assert_eq!(
         replica.run(id(2, 3), late),
         Err(IndexRejection::PreconditionFailed),
-        "they are not there now"
+        "a repack from the old extents should fail"
     );
     replica.release_all();
     assert_eq!(replica.live(), [(stripe(id(1, 2), 0, IMAGE_BYTES).0.id, IMAGE_BYTES)]);
 
     let repack = repack_command(&replica, id(1, 4), "k");
     replica.apply(&put_envelope(id(1, 5), "k", 7, etag(1))).unwrap();
-    assert_eq!(replica.run(id(1, 4), repack), Err(IndexRejection::PreconditionFailed), "it is another one");
+    assert_eq!(
+        replica.run(id(1, 4), repack),
+        Err(IndexRejection::PreconditionFailed),
+        "a repack of a replaced object should fail"
+    );
     replica.release_all();
     assert_eq!(replica.live().iter().map(|(_, bytes)| *bytes).collect::<Vec<_>>(), [7]);
 }

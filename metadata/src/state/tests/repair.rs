@@ -48,18 +48,18 @@ fn lost_target_is_replaced_in_one_epoch_with_unique_id() {
     assert_eq!(group_0.run(rejected), Err(ClusterRejection::TargetRejected(TargetId(5))), "another node's");
     let first = replace(&mut group_0, 5, 5);
     assert!(!before.targets.contains_key(&first));
-    assert_eq!(replace(&mut group_0, 5, 5), first, "it was never made");
+    assert_eq!(replace(&mut group_0, 5, 5), first, "an unregistered replacement id should be reused");
     let other = replace(&mut group_0, 6, 6);
     assert_ne!(other, first);
-    assert_eq!(map(&group_0), before, "nothing has happened yet");
+    assert_eq!(map(&group_0), before, "the map should not change before registration");
 
     group_0.register(5, &[first.0]).unwrap();
     let after = map(&group_0);
     assert_eq!(after.epoch, Epoch(before.epoch.0 + 1));
     assert_eq!(after.targets[&TargetId(5)].state, TargetState::Poisoned);
     let slots = moving(&after, first);
-    assert_eq!(slots.len(), 16, "one in every row");
-    assert_eq!(tenfour_placement::diff(&before.groups, &after.groups).len(), 16, "and nothing else moved");
+    assert_eq!(slots.len(), 16, "one slot per placement group should move");
+    assert_eq!(tenfour_placement::diff(&before.groups, &after.groups).len(), 16, "no other slot should move");
     assert_eq!(after.groups_at_full_width(), 0);
     for (group, index) in slots {
         assert_eq!(after.groups[group.0 as usize].slot(index).sources, [TargetId(5)]);
@@ -188,7 +188,7 @@ fn override_is_cleared_only_if_it_and_home_are_unchanged() {
     assert_eq!(send(clear_overrides_command(4, &[(1, 4, 78)])), Ok(IndexDone::Done));
     assert!(
         matches!(send(clear_overrides_command(6, &[(1, 3, 77)])), Err(IndexRejection::Malformed(_))),
-        "not fenced to that map"
+        "an epoch newer than the group's should be rejected"
     );
     assert_eq!(listed(&replica, None, 9), both);
 
@@ -197,7 +197,11 @@ fn override_is_cleared_only_if_it_and_home_are_unchanged() {
     assert_eq!(send(clear_overrides_command(5, &[(1, 3, 77)])), Ok(IndexDone::Done), "sent twice");
     assert_eq!(listed(&replica, None, 9), [(stripe_of(1), vec![4]), (stripe_of(2), vec![3])]);
     replica.run(id(0, 0), clear_overrides_command(4, &[(2, 3, 77)])).unwrap();
-    assert_eq!(listed(&replica, None, 9), [(stripe_of(1), vec![4])], "the slot did not move after that map");
+    assert_eq!(
+        listed(&replica, None, 9),
+        [(stripe_of(1), vec![4])],
+        "this slot has not moved since that epoch"
+    );
 }
 
 #[test]
@@ -215,7 +219,11 @@ fn override_is_relocated_unless_it_changed_meanwhile() {
     let no_op = spread(&[(1, 3, 78, 50), (9, 3, 77, 50), (3, 3, 77, 50), (1, 3, 77, 60)]);
     assert_eq!(replica.run(id(0, 0), no_op), Ok(IndexDone::Done));
     for _ in 0..2 {
-        assert_eq!(replica.run(id(0, 0), spread(&[(1, 3, 77, 50)])), Ok(IndexDone::Done), "also sent twice");
+        assert_eq!(
+            replica.run(id(0, 0), spread(&[(1, 3, 77, 50)])),
+            Ok(IndexDone::Done),
+            "the command should be idempotent"
+        );
     }
     let query = IndexQuery::StripesWithOverrides { after: None, limit: 9 };
     let IndexResponse::Stripes(rows) = query_index(&replica.table, 1, &query).unwrap().response else {

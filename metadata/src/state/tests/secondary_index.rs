@@ -187,5 +187,5 @@ fn disk_query_reads_only_that_disks_rows() {
         .map(|group| StripeSelector::OverrideFrom(GroupId(group), shard(group as usize % 14)))
         .collect();
     let (found, rows, seeks) = read(&slots.into_iter().collect::<Vec<_>>());
-    assert!((found, seeks) == (0, 1) && rows < 10, "{rows} rows and {seeks} seeks for nothing");
+    assert!((found, seeks) == (0, 1) && rows < 10, "{rows} rows and {seeks} seeks for an empty result");
 }

@@ -51,14 +51,22 @@ fn object_lock_and_its_versioning_cannot_be_disabled() {
         assert_eq!(rejected, Err(ClusterRejection::VersioningNeeded));
     }
     assert_eq!(change(&mut group_0, vault, lock(None)), Ok(ClusterDone::Done));
-    assert_eq!(settings(&group_0, vault), locked(Versioning::Enabled), "only what is new has no retention");
+    assert_eq!(
+        settings(&group_0, vault),
+        locked(Versioning::Enabled),
+        "only the default retention should be removed"
+    );
 
     // It comes later, too, where versions are kept.
     let plain = create(&mut group_0, "plain", BucketSettings::default()).unwrap().id;
     assert_eq!(change(&mut group_0, plain, lock(None)), Err(ClusterRejection::VersioningOff));
     change(&mut group_0, plain, BucketChange::Versioning(Versioning::Enabled)).unwrap();
     change(&mut group_0, plain, BucketChange::Versioning(Versioning::Off)).unwrap();
-    assert_eq!(settings(&group_0, plain).versioning, Versioning::Suspended, "never off again");
+    assert_eq!(
+        settings(&group_0, plain).versioning,
+        Versioning::Suspended,
+        "versioning should be suspended rather than off"
+    );
     assert_eq!(change(&mut group_0, plain, lock(None)), Err(ClusterRejection::VersioningOff));
     change(&mut group_0, plain, BucketChange::Versioning(Versioning::Enabled)).unwrap();
     assert_eq!(change(&mut group_0, plain, lock(None)), Ok(ClusterDone::Done));
@@ -94,7 +102,7 @@ fn settings_are_removed_with_their_bucket() {
     let Ok(ClusterDone::Closing { round }) = group_0.run(ClusterCommand::CloseBucket { bucket }) else {
         panic!()
     };
-    assert_eq!(settings(&group_0, bucket), has, "it may open again");
+    assert_eq!(settings(&group_0, bucket), has, "a closing bucket should keep its settings");
     group_0.run(ClusterCommand::FinishCloseBucket { bucket, round, empty: true }).unwrap();
     assert!(cluster_config(&group_0.table).unwrap().settings.is_empty());
     let next = create(&mut group_0, "photos", BucketSettings::default()).unwrap().id;
@@ -112,7 +120,10 @@ fn duplicate_change_applies_once() {
     let first = send(&mut group_0, &set);
     change(&mut group_0, bucket, document("cors", None)).unwrap();
     assert_eq!(send(&mut group_0, &set), first);
-    assert!(settings(&group_0, bucket).documents.is_empty(), "a late duplicate does not bring it back");
+    assert!(
+        settings(&group_0, bucket).documents.is_empty(),
+        "a late duplicate should not restore the setting"
+    );
 }
 
 #[test]

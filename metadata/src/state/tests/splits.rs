@@ -172,7 +172,7 @@ fn split_partitions_keys_without_loss_or_duplicates() {
         replica.release_all();
         check(replica);
     }
-    assert_eq!(live(&[&parent, &child]), all, "every extent is counted in one of them");
+    assert_eq!(live(&[&parent, &child]), all, "every extent should be counted in exactly one group");
     assert_eq!((used(&parent).used, used(&child).used), (ours, theirs));
     assert_eq!((parent.rows(Space::Parts), child.rows(Space::Parts)), (1, 2));
 
@@ -201,7 +201,11 @@ fn replies_survive_split_and_child_accepts_new_commands() {
     assert_eq!([parent.run(first, put.clone()), child.run(first, put)], [done.clone(), done]);
     child.run(second, delete_command(name)).unwrap();
     assert_eq!(child.object(name), None);
-    assert_eq!(child.readable(name, first), Some(7), "for who began to read it before, also from the parent");
+    assert_eq!(
+        child.readable(name, first),
+        Some(7),
+        "a read that started in the parent should be able to continue"
+    );
     let stripes = vec![stripe(first, 0, 7).0.id];
     let outcomes =
         |replica: &Replica| match replica.query(&IndexQuery::StripeStates { stripes: stripes.clone() }) {
@@ -264,5 +268,5 @@ fn both_groups_recount_if_leaving_usage_is_unknown() {
     let envelope =
         tenfour_metadata_client::api::Envelope { id: id(1, 99), config: ConfigVersion(7), command };
     assert_eq!(parent.apply(&envelope), Err(IndexRejection::Moved));
-    assert!(child.apply(&envelope).is_ok(), "under the same name");
+    assert!(child.apply(&envelope).is_ok(), "the child should accept the same command id");
 }

@@ -83,9 +83,16 @@ fn stores_produce_identical_replies_and_interchangeable_snapshots() {
     drop((fjall, sled));
     let fjall = FjallStore::open(&dir.path().join("fjall")).unwrap();
     let sled = sled_store(&dir.path().join("sled"));
-    assert!(snapshot == stream(&fjall) && snapshot == stream(&sled), "after a restart too");
+    assert!(
+        snapshot == stream(&fjall) && snapshot == stream(&sled),
+        "the snapshots should be unchanged after a restart"
+    );
     let blobs = dir.path().join("sled/blobs");
-    assert_eq!(std::fs::read_dir(blobs).map_or(0, Iterator::count), 0, "no value left sled's log");
+    assert_eq!(
+        std::fs::read_dir(blobs).map_or(0, Iterator::count),
+        0,
+        "sled should have stored no value as a blob"
+    );
 }
 
 /// A store, whichever it is.

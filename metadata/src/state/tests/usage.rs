@@ -31,12 +31,16 @@ fn quota_share_is_enforced_to_the_byte() {
     assert_eq!(put(&mut replica, 1, "a", 11), rejected(1, 11));
     put(&mut replica, 2, "a", 7).unwrap();
     assert_eq!(put(&mut replica, 3, "b", 4), rejected(1, 4));
-    assert_eq!(replica.rows(Space::Stripes), 1, "what is refused leaves nothing");
+    assert_eq!(replica.rows(Space::Stripes), 1, "a rejected PUT should leave no stripe row");
     put(&mut replica, 4, "a", 10).unwrap();
     assert_eq!(put(&mut replica, 5, "a", 11), rejected(0, 1));
     put(&mut replica, 6, "b", 0).unwrap();
     assert_eq!(put(&mut replica, 7, "c", 0), rejected(1, 0));
-    assert_eq!(put(&mut replica, 5, "a", 11), rejected(0, 1), "it is remembered");
+    assert_eq!(
+        put(&mut replica, 5, "a", 11),
+        rejected(0, 1),
+        "a duplicate should get the recorded rejection"
+    );
 
     // With less room than there is in use, what makes it no more is taken still.
     share(&mut replica, Some(0), Some(0));
@@ -70,7 +74,11 @@ fn parts_count_on_upload_and_not_again_on_complete() {
     replica.run(other.0, create_command("l")).unwrap();
     replica.run(id(1, 8), part_command(id(1, 8), "l", other, 1, 3)).unwrap();
     let complete = complete_command(id(1, 9), "l", other, &[(1, id(1, 8), 3)]);
-    assert_eq!(replica.run(id(1, 9), complete), rejected(1, 0), "the parts stay, and can be completed later");
+    assert_eq!(
+        replica.run(id(1, 9), complete),
+        rejected(1, 0),
+        "completion should be rejected, but keep the parts"
+    );
     replica.run(id(1, 10), delete_command("k")).unwrap();
     replica.run(id(1, 11), complete_command(id(1, 11), "l", other, &[(1, id(1, 8), 3)])).unwrap();
     assert_eq!(replica.used(), Some(Usage::object(3)));
@@ -92,7 +100,7 @@ fn replaced_versions_count_and_a_delete_is_never_rejected() {
     assert_eq!(
         replica.used(),
         Some(Usage { objects: 3, bytes: 10 }),
-        "the marker is an object without bytes"
+        "a delete marker should count as an object of zero bytes"
     );
     replica.run(id(1, 5), delete_version("k", Some(VersionRef::Id(first)))).unwrap();
     assert_eq!(replica.used(), Some(Usage { objects: 2, bytes: 5 }));
@@ -165,7 +173,7 @@ fn quota_allocation_needs_latest_revision_and_is_removed_with_bucket() {
     assert_eq!(
         group_0.run(allocate_quota(old, bucket, 0, 100)),
         Err(ClusterRejection::QuotaChanged),
-        "it was lowered"
+        "a distribution of the old quota should be rejected"
     );
     assert_eq!(group_0.run(allocate(bucket, 0, 5)), Ok(ClusterDone::Done));
     assert_eq!(group_0.run(allocate(bucket, 0, 50)), Err(ClusterRejection::QuotaChanged));

@@ -67,7 +67,9 @@ fn naive(all: &[VersionListEntry], request: &VersionsRequest) -> (Vec<VersionLis
     };
     let mut entries = Vec::new();
     for entry in all {
-        let VersionListEntry::Version(version) = entry else { panic!("the whole has no prefixes") };
+        let VersionListEntry::Version(version) = entry else {
+            panic!("the full listing should have no common prefixes")
+        };
         if !version.key.starts_with(&request.prefix) || !is_after(&version.key, version.attributes.id) {
             continue;
         }
@@ -174,5 +176,5 @@ fn rows_under_common_prefix_or_marker_are_skipped() {
         panic!("another answer")
     };
     assert_eq!((page.entries.len(), page.has_more), (0, false));
-    assert!(counting.rows.take() <= 1, "however many markers there are");
+    assert!(counting.rows.take() <= 1, "the cost should not depend on the number of markers");
 }

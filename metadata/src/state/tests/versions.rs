@@ -764,7 +764,7 @@ proptest! {
     #[test]
     fn versions_are_what_the_model_says(ops in ops()) {
         let once = replay(&ops);
-        prop_assert!(once.table == replay(&ops).table, "the same commands, the same rows");
+        prop_assert!(once.table == replay(&ops).table, "replaying the same commands must produce the same rows");
     }
 }
 
@@ -807,7 +807,7 @@ fn only_cluster_time_expires_retention() {
         panic!("no version")
     };
     let delete = || delete_version("k", Some(VersionRef::Id(version)));
-    assert_eq!(replica.run(id(1, 2), delete()), Err(IndexRejection::Locked), "nobody said what time it is");
+    assert_eq!(replica.run(id(1, 2), delete()), Err(IndexRejection::Locked), "cluster time has not been set");
     replica.fence(Fence::Time(499));
     assert_eq!(replica.run(id(1, 3), delete()), Err(IndexRejection::Locked));
     // Neither does a command that knows of no versions destroy it.
@@ -817,11 +817,15 @@ fn only_cluster_time_expires_retention() {
     assert!(matches!(put, Err(IndexRejection::Malformed(_))), "{put:?}");
     replica.fence(Fence::Time(500));
     replica.fence(Fence::Time(3));
-    assert_eq!(replica.query(&IndexQuery::Time), IndexResponse::Time(500), "it never goes back");
-    assert_eq!(replica.run(id(1, 3), delete()), Err(IndexRejection::Locked), "its sender was told so");
+    assert_eq!(replica.query(&IndexQuery::Time), IndexResponse::Time(500), "cluster time must be monotonic");
+    assert_eq!(
+        replica.run(id(1, 3), delete()),
+        Err(IndexRejection::Locked),
+        "a retry must get the recorded rejection"
+    );
     let removed = IndexDone::VersionDeleted { id: Some(version), is_marker: false };
     assert_eq!(replica.run(id(1, 6), delete()), Ok(removed.clone()));
-    assert_eq!(replica.run(id(1, 6), delete()), Ok(removed), "and so it is when it is sent again");
+    assert_eq!(replica.run(id(1, 6), delete()), Ok(removed), "a retry must get the recorded result");
 }
 
 #[test]
@@ -907,7 +911,7 @@ fn live_bytes_are_correct_when_put_releases_objects_in_same_stripe() {
     for lease in [1, 2] {
         replica.watermark(lease, 0, index).unwrap();
     }
-    assert!(replica.rows(Space::Past) > 1, "the watermark came to an end");
+    assert!(replica.rows(Space::Past) > 1, "the watermark should not have released everything");
     for sequence in 5..40 {
         replica.run(id(1, sequence), put(sequence, "b")).unwrap();
     }

@@ -210,11 +210,11 @@ mod tests {
 
         // The tables were older than that, and entries are applied once more.
         let archive = GroupArchive::new(1, open(dir.path(), 1 << 30));
-        assert!(read(&archive, 10, 100).is_empty(), "it is not known yet where the log goes on");
+        assert!(read(&archive, 10, 100).is_empty(), "the end of the log is unknown until the first append");
         archive.append(&[entry(35, 10), entry(36, 10), entry(37, 10)]);
         assert_eq!(read(&archive, 10, 100), (10..38).collect::<Vec<_>>());
-        assert_eq!(archive.reader().read(35, 36, 1), [entry(35, 10)], "the later record counts");
-        assert!(archive.covers(35) && !archive.covers(34), "it has not read the older ones");
+        assert_eq!(archive.reader().read(35, 36, 1), [entry(35, 10)], "the newer record takes precedence");
+        assert!(archive.covers(35) && !archive.covers(34), "entries from before the restart are unverified");
     }
 
     #[test]
@@ -276,7 +276,7 @@ mod tests {
         segments.set_limit(0);
         assert_eq!((segments.bytes(), segments.count(1)), (0, 0));
         archives[0].append(&[entry(45, 10)]);
-        assert_eq!(segments.count(1), 0, "it is not wanted");
+        assert_eq!(segments.count(1), 0, "the archive is disabled");
     }
 
     #[test]
@@ -289,9 +289,9 @@ mod tests {
         segments.set_limit(400_000);
         assert_eq!(segments.bytes(), 0);
         let held = archives[0].0.writer.lock().open.as_ref().map(|open| open.file.metadata().unwrap().len());
-        assert_eq!(held, Some(0), "whoever has it open keeps no space");
+        assert_eq!(held, Some(0), "an open handle must not hold disk space");
         archives[0].append(&[entry(8, 10)]);
         assert!(!archives[0].covers(8) && read(&archives[0], 7, 9).is_empty());
-        assert_eq!(segments.bytes(), 0, "nothing is written for a while");
+        assert_eq!(segments.bytes(), 0, "writes are suspended after the failure");
     }
 }

@@ -179,7 +179,11 @@ mod reopened {
         log.blocking_append((0..20).map(|index| entry(index, 100))).await.unwrap();
         let mut reader = log.get_log_reader().await;
         log.purge(id(4)).await.unwrap();
-        assert_eq!(reader.limited_get_log_entries(3, 15).await.unwrap(), [], "a hole would come first");
+        assert_eq!(
+            reader.limited_get_log_entries(3, 15).await.unwrap(),
+            [],
+            "the range starts with purged entries"
+        );
         assert_eq!(reader.limited_get_log_entries(5, 7).await.unwrap(), [entry(5, 100), entry(6, 100)]);
         // Another leads, and has other entries from here on.
         log.truncate(id(15)).await.unwrap();
@@ -187,7 +191,7 @@ mod reopened {
         assert_eq!(
             reader.limited_get_log_entries(17, 20).await.unwrap(),
             [],
-            "they follow others than were sent"
+            "the log was truncated since this reader was created"
         );
         let mut reader = log.get_log_reader().await;
         assert_eq!(reader.limited_get_log_entries(19, 20).await.unwrap(), [entry(19, 200)]);

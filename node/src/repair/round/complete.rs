@@ -156,9 +156,9 @@ mod tests {
             let weakened = WeakenedStripes::from([(slot, stripes)]);
             !waiting.still_deferred(&weakened, started + half * halves).is_empty()
         };
-        assert!(waits(9, 0) && waits(9, 1) && waits(8, 2) && waits(8, 3), "there are fewer");
-        assert!(!waits(8, 5) && !waits(9, 6), "nothing has changed for long");
+        assert!(waits(9, 0) && waits(9, 1) && waits(8, 2) && waits(8, 3), "the count is still decreasing");
+        assert!(!waits(8, 5) && !waits(9, 6), "no progress for too long");
         assert!(waiting.still_deferred(&WeakenedStripes::new(), started).is_empty());
-        assert!(waits(8, 7), "it is another time");
+        assert!(waits(8, 7), "a new deferral restarts the timer");
     }
 }

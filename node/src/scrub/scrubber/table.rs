@@ -135,7 +135,7 @@ mod tests {
         assert_eq!(on(&map, 4), [(3, 3), (4, 4)]);
         assert_eq!(on(&map, 3), []);
         map.groups[0].slots[4].sources = vec![TargetId(14)];
-        assert_eq!(on(&map, 4), [(3, 3)], "repair is still bringing the other one");
+        assert_eq!(on(&map, 4), [(3, 3)], "the other shard's slot is still moving");
         assert_eq!(on(&map, 14), []);
         let group = StripeSelector::Group(GroupId(0));
         assert_eq!(selectors(&map, TargetId(4)), [group, StripeSelector::OverrideOn(TargetId(4))]);

@@ -37,6 +37,9 @@ mod tests {
         assert!((0..100).all(|_| !unreadable.record_and_check(&at(0), started)));
         assert!((1..8).all(|offset| !unreadable.record_and_check(&at(offset), started + hour)));
         assert!(unreadable.record_and_check(&at(8), started + 2 * hour));
-        assert!(!unreadable.record_and_check(&at(9), started + 25 * hour), "the others are a day old");
+        assert!(
+            !unreadable.record_and_check(&at(9), started + 25 * hour),
+            "the earlier failures have expired"
+        );
     }
 }

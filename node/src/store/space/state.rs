@@ -384,7 +384,11 @@ mod tests {
             ((2, bytes), (2, bytes))
         );
         state.start_generation(header(2, 3));
-        assert_eq!(state.totals, (1, record_bytes(5_000) as u64), "what was in an earlier life is gone");
+        assert_eq!(
+            state.totals,
+            (1, record_bytes(5_000) as u64),
+            "records of an earlier generation no longer count"
+        );
     }
 
     #[test]
@@ -418,7 +422,7 @@ mod tests {
         assert_eq!(
             (segments.len(), generations_below),
             (1000, Some(1002)),
-            "their headers are new to the index"
+            "the index does not have the headers yet"
         );
         assert!(
             segments

@@ -63,8 +63,12 @@ impl Cluster {
                 before.groups.iter().flat_map(|row| &row.slots).all(|slot| slot.sources.is_empty());
             let lost: Vec<_> = referenced.difference(&found).collect();
             let is_stable = is_repaired && self.metadata.map().epoch == before.epoch;
-            assert!(lost.is_empty() || !is_stable, "needed, and gone: {lost:?}");
-            assert!(started.elapsed() < REPAIR_TIMEOUT, "not needed: {:?}", found.difference(&referenced));
+            assert!(lost.is_empty() || !is_stable, "referenced copies are missing: {lost:?}");
+            assert!(
+                started.elapsed() < REPAIR_TIMEOUT,
+                "unreferenced copies remain: {:?}",
+                found.difference(&referenced)
+            );
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     }

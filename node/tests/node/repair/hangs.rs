@@ -66,7 +66,7 @@ fn hung_disk_does_not_block_repair_of_other_disks() {
         };
         let started = Instant::now();
         while !is_repaired(1).await {
-            assert!(started.elapsed() < 2 * REPAIR_TIMEOUT, "it waits for the disk that hangs");
+            assert!(started.elapsed() < 2 * REPAIR_TIMEOUT, "repair is blocked by the hung disk");
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
         assert!(!is_repaired(0).await);
@@ -112,7 +112,7 @@ fn hung_disk_does_not_block_gc_of_other_disks() {
         let copies = |at: usize| node.target(disks[at].0).unwrap().status().shards;
         let started = Instant::now();
         while copies(1) > 0 {
-            assert!(started.elapsed() < 2 * REPAIR_TIMEOUT, "it waits for the disk that hangs");
+            assert!(started.elapsed() < 2 * REPAIR_TIMEOUT, "garbage collection is blocked by the hung disk");
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
         assert_eq!(copies(0), 1);

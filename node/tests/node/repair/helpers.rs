@@ -22,9 +22,9 @@ fn lost_shards_are_reconstructed_by_helper_nodes() {
         let read: u64 = others.iter().map(|other| other.progress().bytes_read).sum();
         // Nine of the ten come to who computes: the tenth is his own.
         assert!(done.bytes_rebuilt > 0 && done.bytes_read < 4 * done.bytes_rebuilt, "{done:?}");
-        assert!(read > 6 * done.bytes_rebuilt, "{read} beside {done:?}");
+        assert!(read > 6 * done.bytes_rebuilt, "helpers read {read} bytes for {done:?}");
         let helpers = others.iter().filter(|other| other.progress().bytes_read > 0).count();
-        assert!(helpers > 3, "{helpers} nodes had a part in it");
+        assert!(helpers > 3, "only {helpers} nodes took part");
         drop((repair, others));
         cluster.shut_down().await;
     });

@@ -23,7 +23,10 @@ fn lost_target_is_rebuilt_across_repair_restart() {
         lose_a_disk(&mut cluster).await;
         let map = cluster.metadata.refresh_map().await.unwrap();
         let rows = cluster.rows().await;
-        assert!(rows.iter().all(|row| map.redundancy(row).missing == 1), "nothing is taken for fine");
+        assert!(
+            rows.iter().all(|row| map.redundancy(row).missing == 1),
+            "every stripe must report one missing shard"
+        );
 
         // What runs for a moment has done some of it, or none; the rest is done by the next one.
         let first = cluster.nodes[&5].node.repair(cluster.metadata.clone());
@@ -109,7 +112,10 @@ fn unrepairable_stripe_backs_off_without_blocking_others() {
         target.mark_missing(key);
         let started = Instant::now();
         while target.verify_async(key).await != Ok(()) {
-            assert!(started.elapsed() < REPAIR_TIMEOUT / 2, "it waits for the other one's turn");
+            assert!(
+                started.elapsed() < REPAIR_TIMEOUT / 2,
+                "the repair waited for the unrepairable stripe's backoff"
+            );
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
         drop((repair, target, lost));
@@ -191,7 +197,7 @@ fn overridden_shards_return_home_and_absent_node_is_replaced() {
         cluster.wait_until_repaired().await;
         let read: u64 = running.iter().map(|repair| repair.progress().bytes_read).sum();
         let rebuilt: u64 = running.iter().map(|repair| repair.progress().bytes_rebuilt).sum();
-        assert_eq!(read, rebuilt, "they were copied, not computed");
+        assert_eq!(read, rebuilt, "the shards should be copied, not reconstructed");
         drop(running);
 
         // One is taken out for good: all others share its work, and its shards are nowhere to be copied from.
@@ -201,7 +207,7 @@ fn overridden_shards_return_home_and_absent_node_is_replaced() {
         let running = repairs(&cluster);
         cluster.wait_until_repaired().await;
         let busy = running.iter().filter(|repair| repair.progress().shards_rebuilt > 0).count();
-        assert!(busy > 3, "{busy} nodes had a part in it");
+        assert!(busy > 3, "only {busy} nodes took part");
         drop(running);
         cluster.shut_down().await;
     });
@@ -320,7 +326,7 @@ fn damaged_copy_is_rebuilt_in_place() {
             let shard = ShardKey { stripe: row.id, index, digest: row.digests[index.get()] };
             target.verify_async(shard).await
         };
-        assert!(verify().await.is_err(), "it is rotten");
+        assert!(verify().await.is_err(), "the copy should be corrupt");
         assert!(target.damaged().iter().any(|damaged| damaged.stripe == row.id));
         let started = Instant::now();
         while verify().await.is_err() {
@@ -370,7 +376,7 @@ fn shard_is_rebuilt_despite_undetected_rot_in_a_source() {
         }
         // Ten of the thirteen are read, other ones of each stripe: most of the rotten copies are among them.
         while repairs.iter().map(|repair| repair.progress().shards_rebuilt).sum::<u64>() <= STRIPES {
-            assert!(started.elapsed() < REPAIR_TIMEOUT, "no rotten copy was found");
+            assert!(started.elapsed() < REPAIR_TIMEOUT, "no corrupt copy was found");
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
         drop(repairs);

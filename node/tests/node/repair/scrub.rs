@@ -137,7 +137,11 @@ fn cycle_ends_when_writes_outpace_scrub() {
             number += 1;
             assert!(started.elapsed() < REPAIR_TIMEOUT / 2, "{:?}", scrub.progress());
         }
-        assert!(scrub.progress().whole <= 20, "it read what was written meanwhile: {:?}", scrub.progress());
+        assert!(
+            scrub.progress().whole <= 20,
+            "the scrub read shards written during the cycle: {:?}",
+            scrub.progress()
+        );
         drop(scrub);
         cluster.shut_down().await;
     });

@@ -73,7 +73,7 @@ fn backups_only_node_serves_restore_and_rejects_others() {
                 let in_use = disks.used_ids();
                 assert_eq!((in_use.lease, in_use.backup), (LeaseId(5), 7));
                 assert_eq!(in_use.targets, [(NODE, TARGET)]);
-                assert_eq!(disks.shards().count(), 1, "backups are no objects");
+                assert_eq!(disks.shards().count(), 1, "backup shards must not be listed as object shards");
             });
             read.await.unwrap();
         }

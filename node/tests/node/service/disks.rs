@@ -35,7 +35,7 @@ fn poisoned_target_returns_error_and_is_reported() {
         assert_eq!(*poisoned.borrow_and_update(), vec![TARGET]);
         assert!(!node.targets()[0].healthy && node.poison_reason(TARGET).is_some());
         assert_eq!(client.store(2, 4096).await, Err(ShardError::TargetOut));
-        assert_eq!(client.fetch_whole(1, 4096).await, Ok(()), "reads go on");
+        assert_eq!(client.fetch_whole(1, 4096).await, Ok(()), "reads must still work");
         assert_eq!(client.fetch_whole(2, 4096).await, Err(ShardError::NotFound));
         node.shutdown().await;
     });
@@ -109,7 +109,7 @@ fn storage_thread_panic_does_not_hang_peer() {
         crate::support::wait_until_idle_for(&disk, Duration::from_millis(300));
         disk.set_faults(Faults { panic_at: Some(DiskOp::Write), ..Faults::default() });
         client.write(0, |buffer| write_record(buffer, 2, 4096, TARGET).1).await;
-        assert_eq!(client.next_stored().await, None, "the connection ends");
+        assert_eq!(client.next_stored().await, None, "the connection must be closed");
         node.poisoned().wait_for(|poisoned| *poisoned == [TARGET]).await.unwrap();
         let mut client = Client::connect(&node, Provider::Shm, &hello).await.unwrap();
         assert_eq!(client.store(3, 4096).await, Err(ShardError::TargetOut));
@@ -230,17 +230,21 @@ fn slow_opening_disk_does_not_block_others() {
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
         };
-        assert_eq!(client.epoch, Epoch(7), "the map is known by then");
+        assert_eq!(client.epoch, Epoch(7), "the map must already be known");
         assert_eq!(client.store(1, 4096).await, Ok(()));
         assert_eq!(client.fetch_whole(1, 4096).await, Ok(()));
         let node = starting.await.unwrap().unwrap();
         let later = client.store_for(2, 4096, SLOW).await;
-        assert_eq!(later, Err(ShardError::Overloaded), "it may be there in a moment");
+        assert_eq!(
+            later,
+            Err(ShardError::Overloaded),
+            "a disk that is still opening returns a retryable error"
+        );
         let out = node.offline_disks();
         assert_eq!(out.iter().map(|disk| (disk.target, disk.is_late)).collect::<Vec<_>>(), [(SLOW, true)]);
         assert!(
             out[0].folder.ends_with("slow") && !node.is_opening(),
-            "the node is there, with the other one"
+            "the node must be up with its other disk"
         );
         assert_eq!((node.poisoned().borrow().len(), node.unopened_targets().len()), (0, 0));
         open.send(()).unwrap();
@@ -275,7 +279,7 @@ fn only_the_hung_disk_is_marked_lost() {
         let out = node.offline_disks();
         assert!(
             matches!(&out[..], [disk] if disk.target == HUNG && !disk.is_late),
-            "an alert is due: {out:?}"
+            "the disk must be reported for alerting: {out:?}"
         );
         drop(open);
         node.shutdown().await;
@@ -334,7 +338,7 @@ fn locked_disk_is_served_once_released() {
         assert!(reason.contains("another process"), "{reason}");
         // By now it is tried again.
         tokio::time::sleep(Duration::from_secs(12)).await;
-        assert_eq!(node.unopened_targets().len(), 1, "an alert is due");
+        assert_eq!(node.unopened_targets().len(), 1, "the disk must be reported for alerting");
         drop(superblock);
         node.open_targets().wait_for(|targets| targets.contains_key(&LOCKED)).await.unwrap();
         assert!(node.unopened_targets().is_empty() && node.targets().iter().all(|target| target.healthy));
@@ -378,7 +382,7 @@ fn read_only_disk_is_lost_unless_fixed_in_time() {
         let lost = poisoned.wait_for(|lost| *lost == [READ_ONLY]);
         assert!(
             tokio::time::timeout(Duration::from_secs(30), lost).await.is_ok(),
-            "nobody rebuilds its shards"
+            "the disk was not marked lost, so its shards would never be rebuilt"
         );
         node.shutdown().await;
     });

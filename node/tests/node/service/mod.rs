@@ -97,7 +97,7 @@ impl Client {
         assert_eq!(Hello::from_bytes(connection.peer_private_data()).as_ref(), Ok(hello));
         let mut client = Self { domain, connection, slots: Vec::new(), epoch: Epoch(0), next_request: 0 };
         let FromNode::Slots { slots, epoch } = client.next().await.unwrap() else {
-            panic!("the slots come first")
+            panic!("expected Slots as the first message")
         };
         (client.slots, client.epoch) = (slots, epoch);
         Ok(client)

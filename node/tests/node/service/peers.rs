@@ -37,7 +37,7 @@ fn stale_epoch_is_rejected_after_move_and_out_node_serves_nothing() {
         assert_eq!(
             client.fetch_at_epoch(2, shard(2, bytes), bytes).await,
             Ok(()),
-            "what is here is had by any map"
+            "a present shard is served at any epoch"
         );
         assert_eq!(client.fetch_at_epoch(2, shard(3, bytes), bytes).await, Err(ShardError::StaleEpoch));
         assert_eq!(client.fetch_at_epoch(3, shard(3, bytes), bytes).await, Err(ShardError::NotFound));

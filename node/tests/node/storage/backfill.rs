@@ -61,10 +61,10 @@ fn rebuilding_target_accepts_stores_and_never_reports_not_found() {
     assert_eq!(
         remove(&target, [1000].into_iter()),
         overloaded,
-        "a copy that is not known yet would come back"
+        "an unindexed copy could reappear after the delete"
     );
     assert!(target.copies(None, 10).is_err() && target.missing(vec![key(998, SMALL)]).is_err());
-    assert!(target.rebuild_progress().is_some(), "it is still at it");
+    assert!(target.rebuild_progress().is_some(), "the rebuild should still be running");
     fixture.disk.set_faults(Faults::default());
     let is_present = |number: u64| number >= 1000 || !number.is_multiple_of(3);
     check(&target, is_present, 0..1001);
@@ -77,7 +77,7 @@ fn rebuilding_target_accepts_stores_and_never_reports_not_found() {
 /// Waits until so many segments are read; how many there were to read.
 fn wait_for_segments(target: &TestTarget, segments: u64) -> u64 {
     loop {
-        let progress = target.rebuild_progress().expect("it is not through yet");
+        let progress = target.rebuild_progress().expect("the rebuild should still be running");
         match progress.segments() {
             (read, all) if all > 0 && read >= segments => return all,
             _ => std::thread::sleep(Duration::from_millis(5)),
@@ -104,7 +104,11 @@ fn rebuild_resumes_after_restart() {
         fixture.cut_power(0, Some(&index));
         fixture.disk.set_faults(slow());
         let target = open_early(fixture.disk.clone(), config, 0).unwrap();
-        assert_eq!(fetch(&target, 1501, SMALL), Ok(()), "what was stored meanwhile is known at once");
+        assert_eq!(
+            fetch(&target, 1501, SMALL),
+            Ok(()),
+            "shards stored during the rebuild are available immediately"
+        );
         assert_eq!(fetch(&target, 1499, SMALL), Err(ShardError::Overloaded));
         let left = wait_for_segments(&target, 0);
         assert!(left + 5 <= all, "{left} of {all}");
@@ -179,8 +183,8 @@ fn space_is_reserved_for_rebuilding_a_lost_index() {
     });
     let target = open_early(fixture.disk.clone(), config, 0).unwrap();
     let space = target.status().capacity_bytes / u64::from(segment_bytes) + spare_segments - held;
-    assert!(target.rebuild_progress().is_some(), "it is still at it");
-    assert!((12..=16).contains(&space), "room for {space} more segments");
+    assert!(target.rebuild_progress().is_some(), "the rebuild should still be running");
+    assert!((12..=16).contains(&space), "space for {space} more segments");
     fixture.disk.set_faults(Faults::default());
     check(&target, |_| true, 0..2800);
 }

@@ -104,8 +104,13 @@ fn unreadable_data_at_start_is_not_erased_or_overwritten() {
         drop(target);
         fixture.cut_power(0, None);
         let target = open(fixture.disk.clone(), settings(SEGMENT, 4)).unwrap();
-        (0..4)
-            .for_each(|number| assert_eq!(fetch(&target, number, bytes), Ok(()), "{number}, {hit} was hit"));
+        (0..4).for_each(|number| {
+            assert_eq!(
+                fetch(&target, number, bytes),
+                Ok(()),
+                "shard {number}, after shard {hit} was unreadable"
+            )
+        });
     }
 }
 
@@ -183,7 +188,7 @@ fn a_damaged_segment_header_loses_no_other_segment() {
     let target = open(fixture.disk.clone(), config).unwrap();
     assert!(
         (0..150).all(|number| fetch(&target, number, SMALL) == Ok(())),
-        "the second copy of the header serves"
+        "the second header copy must be used"
     );
     drop(target);
     fixture.disk.damage(&file_name(0), |contents| contents[..8192].fill(0));
@@ -191,7 +196,10 @@ fn a_damaged_segment_header_loses_no_other_segment() {
     let target = open(fixture.disk.clone(), config).unwrap();
     let lost = (0..150).filter(|number| fetch(&target, *number, SMALL) != Ok(())).count();
     assert_eq!(lost as u32, (SEGMENT - FIRST_RECORD) / record_bytes(SMALL) as u32);
-    assert!(fixture.disk.names().iter().any(|name| name.starts_with("damaged-")), "set aside, not removed");
+    assert!(
+        fixture.disk.names().iter().any(|name| name.starts_with("damaged-")),
+        "the segment must be quarantined, not removed"
+    );
     assert_eq!(store(&target, 0, SMALL), Ok(()));
     assert_eq!(fetch(&target, 0, SMALL), Ok(()));
 }
@@ -240,11 +248,11 @@ fn unreadable_header_quarantines_segment_and_many_fail_the_open() {
     let quarantined = || fixture.disk.names().iter().filter(|name| name.starts_with("damaged-")).count();
     for too_many in [9, u32::MAX] {
         let error = open_failing(too_many, u32::MAX).err().unwrap();
-        assert!(error.is_loss(), "out of service, and its shards are rebuilt: {error}");
+        assert!(error.is_loss(), "the error must count as a disk loss: {error}");
     }
     // Both copies, once.
     let target = open_failing(1, 2).unwrap();
-    assert_eq!((lost(&target), quarantined()), (0, 0), "a fault that passed");
+    assert_eq!((lost(&target), quarantined()), (0, 0), "a transient fault must lose nothing");
     drop(target);
     let records_per_segment = (SEGMENT - FIRST_RECORD) as usize / record_bytes(bytes);
     let target = open_failing(1, u32::MAX).unwrap();
@@ -254,7 +262,7 @@ fn unreadable_header_quarantines_segment_and_many_fail_the_open() {
     drop(target);
     assert!(fixture.disk.names().contains(&file_name(0)));
     drop(open_failing(1, u32::MAX).unwrap());
-    assert_eq!(quarantined(), 2, "nothing is written over");
+    assert_eq!(quarantined(), 2, "the first quarantined segment must not be overwritten");
 }
 
 #[test]
@@ -268,7 +276,7 @@ fn unreadable_copy_is_queued_for_repair_and_many_poison_the_disk() {
     let mut marked = target.damaged();
     marked.sort_unstable();
     assert_eq!(marked, [key(0, SMALL), key(1, SMALL)]);
-    assert!(!target.is_poisoned(), "one bad place is not a bad disk");
+    assert!(!target.is_poisoned(), "a few unreadable copies must not poison the disk");
 
     // A disk that got better: nothing has to be done. One that did not: the shard is stored again, elsewhere.
     fixture.disk.set_faults(Faults::default());
@@ -280,7 +288,7 @@ fn unreadable_copy_is_queued_for_repair_and_many_poison_the_disk() {
     fixture.disk.set_faults(Faults { fail_reads: true, ..Faults::default() });
     assert!((0..8).all(|number| verify(&target, number, SMALL) == Err(ShardError::Disk)));
     assert_eq!(verify(&target, 8, SMALL), Err(ShardError::Disk));
-    assert!(target.is_poisoned(), "nine different places");
+    assert!(target.is_poisoned(), "nine unreadable copies must poison the disk");
     assert_eq!(target.poison_reason(), Some("reading shards: too many shards are unreadable"));
 }
 
@@ -301,7 +309,11 @@ fn missing_and_unreferenced_shards_are_marked() {
     assert_eq!(target.damaged(), [present]);
     target.mark_unreferenced(&present);
     assert_eq!(target.damaged(), []);
-    assert_eq!(store(&target, 1, SMALL), Ok(()), "it is still no repetition");
+    assert_eq!(
+        store(&target, 1, SMALL),
+        Ok(()),
+        "the store must not be deduplicated against the damaged copy"
+    );
     assert_eq!(verify(&target, 1, SMALL), Ok(()));
 }
 
@@ -317,7 +329,7 @@ fn no_copy_is_trusted_when_damage_list_overflows() {
     fixture.disk.damage(&file_name(0), |contents| contents[FIRST_RECORD as usize + 200] ^= 1);
     assert_eq!(verify(&target, 1, SMALL), Err(ShardError::Damaged));
     assert_eq!(store(&target, 1, SMALL), Ok(()));
-    assert_eq!(verify(&target, 1, SMALL), Ok(()), "what is rebuilt is stored");
+    assert_eq!(verify(&target, 1, SMALL), Ok(()), "the rebuilt copy must be stored");
 }
 
 #[test]
@@ -334,7 +346,11 @@ fn lost_segments_copies_are_listed_until_tombstoned() {
     fixture.cut_power(0, Some(&index));
     let target = open(fixture.disk.clone(), config).unwrap();
     assert_eq!(target.copies(None, 100).unwrap().copies.len(), 60);
-    assert_eq!(target.missing(vec![key(0, SMALL)]), Ok(vec![key(0, SMALL)]), "scrub finds it missing");
+    assert_eq!(
+        target.missing(vec![key(0, SMALL)]),
+        Ok(vec![key(0, SMALL)]),
+        "scrub must see the shard as missing"
+    );
     assert_eq!(delete(&target, (0..60).map(|number| key(number, SMALL)).collect()), Ok(()));
     assert_eq!(target.copies(None, 100).unwrap().copies, []);
 }

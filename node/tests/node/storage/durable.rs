@@ -25,7 +25,7 @@ fn group_flush_precedes_every_acknowledgement() {
         assert_eq!(store(&target, number, SMALL), Ok(()));
         assert!(fixture.disk.counts().1 > flushes, "acknowledged without a flush");
     }
-    assert_eq!(target.status().flushes - before, 20, "one after the other: a flush each");
+    assert_eq!(target.status().flushes - before, 20, "sequential stores take one flush each");
     fixture.disk.set_faults(Faults { flush_delay: Duration::from_millis(20), ..Faults::default() });
     let before = target.status().flushes;
     let responses: Vec<_> = (100..200).map(|number| start_store(&target, number, SMALL)).collect();
@@ -54,10 +54,14 @@ fn failed_flush_acknowledges_nothing_and_poisons_permanently() {
     assert_eq!(
         fetch(&target, 1, SMALL),
         Ok(()),
-        "what is there proves itself, and may be the last good copy"
+        "existing shards stay readable: they are checksummed, and may be the last good copies"
     );
     assert_eq!(fetch(&target, 2, SMALL), Err(ShardError::NotFound));
-    assert_eq!(verify(&target, 1, SMALL), Err(ShardError::TargetOut), "nobody may rely on it");
+    assert_eq!(
+        verify(&target, 1, SMALL),
+        Err(ShardError::TargetOut),
+        "a copy on a poisoned target must not count as verified"
+    );
     assert_eq!(delete(&target, vec![key(1, SMALL)]), Err(ShardError::TargetOut));
     assert!(!target.status().healthy);
     assert!(target.poison_reason().unwrap().contains("flush"));
@@ -115,13 +119,17 @@ fn recovery_flushes_unflushed_records() {
     let lost =
         Fixture { disk: died.after_power_cut(0, &fixture.dir.path().join("index-lost")), ..Fixture::new() };
     let target = open(lost.disk.clone(), settings(SEGMENT, 4)).unwrap();
-    assert_eq!(fetch(&target, 2, SMALL), Err(ShardError::NotFound), "it was flushed before the process died");
+    assert_eq!(
+        fetch(&target, 2, SMALL),
+        Err(ShardError::NotFound),
+        "the record was flushed before the process died"
+    );
     fixture.disk = died;
     // Long enough that no other flush, of zeroes written ahead, comes before the power cut.
     fixture.disk.set_faults(Faults { flush_delay: Duration::from_millis(300), ..Faults::default() });
     let target = open(fixture.disk.clone(), settings(SEGMENT, 4)).unwrap();
     assert_eq!(store(&target, 2, SMALL), Ok(()));
-    assert_eq!(target.status().shards, 2, "the second is a repetition");
+    assert_eq!(target.status().shards, 2, "the second store must be deduplicated");
     fixture.cut_power(0, None);
     let target = open(fixture.disk.clone(), settings(SEGMENT, 4)).unwrap();
     assert_eq!(fetch(&target, 2, SMALL), Ok(()));
@@ -178,7 +186,7 @@ fn recovery_rewrites_records_whose_flush_failed() {
     fixture.disk = fixture.disk.after_process_death(&fixture.dir.path().join("index-died"));
     let target = open(fixture.disk.clone(), settings(SEGMENT, 4)).unwrap();
     assert_eq!(store(&target, 2, SMALL), Ok(()));
-    assert_eq!(target.status().shards, 2, "the second is a repetition");
+    assert_eq!(target.status().shards, 2, "the second store must be deduplicated");
     fixture.cut_power(0, None);
     let target = open(fixture.disk.clone(), settings(SEGMENT, 4)).unwrap();
     assert_eq!(fetch(&target, 2, SMALL), Ok(()));

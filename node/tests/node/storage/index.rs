@@ -18,7 +18,7 @@ fn listed(target: &TestTarget, limit: usize) -> Vec<tenfour_node::store::ShardKe
         let page = target.copies(after, limit).unwrap();
         found.extend(page.copies.iter().map(|held| held.key));
         match page.next {
-            Some(next) => assert!(Some(next) > after.replace(next), "pages go on"),
+            Some(next) => assert!(Some(next) > after.replace(next), "the page cursor must advance"),
             None => return found,
         }
     }
@@ -94,7 +94,7 @@ fn listing_merges_memory_and_disk_and_omits_tombstoned() {
     present.retain(|number| *number >= 90);
     let expected: Vec<_> = present.iter().map(|number| key(*number, SMALL)).collect();
     for limit in [1, 7, 64, 1000] {
-        assert_eq!(listed(&target, limit), expected, "{limit} at once");
+        assert_eq!(listed(&target, limit), expected, "page size {limit}");
     }
     assert!(
         target
@@ -215,7 +215,7 @@ fn a_target_whose_index_is_closed_for_a_while() {
         }
     };
     until(ShardError::Overloaded);
-    assert_eq!(fetch(&target, 1, SMALL), Ok(()), "what is in memory is there");
+    assert_eq!(fetch(&target, 1, SMALL), Ok(()), "rows in memory must still be served");
     setrlimit(Resource::Fsize, length).unwrap();
     setrlimit(Resource::Nofile, files).unwrap();
     until(ShardError::NotFound);

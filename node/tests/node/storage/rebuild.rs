@@ -86,7 +86,10 @@ fn index_damaged_at_runtime_recovers_automatically() {
         (0..length).step_by(64).for_each(|at| flip(&path, at));
     }
     let results = (0..300).map(|number| fetch(&target, number, SMALL));
-    assert!(results.into_iter().any(|response| response == Err(ShardError::Overloaded)), "it was noticed");
+    assert!(
+        results.into_iter().any(|response| response == Err(ShardError::Overloaded)),
+        "the damage was not detected"
+    );
     check(&target, &present, &deleted, "rebuilt");
     assert_eq!(target.damaged(), [key(5000, SMALL)]);
     assert_eq!(retry_while_busy(|| store(&target, 2001, SMALL)), Ok(()));

@@ -52,7 +52,7 @@ fn wait_for_compaction(target: &TestTarget) -> u64 {
             return moved;
         }
     }
-    panic!("it goes on and on: {moved} bytes so far");
+    panic!("compaction does not finish: {moved} bytes moved so far");
 }
 
 #[test]
@@ -70,7 +70,10 @@ fn full_target_rejects_before_enospc_and_serves_reads() {
     let status = target.status();
     assert!(status.healthy);
     let expected_range = status.capacity_bytes * 9 / 10..=status.capacity_bytes;
-    assert!(expected_range.contains(&status.used_bytes), "it is told that it is full: {status:?}");
+    assert!(
+        expected_range.contains(&status.used_bytes),
+        "the status must show the target as full: {status:?}"
+    );
     assert!((0..stored).all(|number| fetch(&target, number, SMALL) == Ok(())));
     // And it can be emptied.
     assert_eq!(delete(&target, (0..stored).map(|number| key(number, SMALL)).collect()), Ok(()));
@@ -204,7 +207,7 @@ fn compaction_of_large_records_terminates_and_frees_full_target() {
         pairs += 1;
         assert!(pairs < 20);
     }
-    assert!(pairs >= 9, "a segment is kept, the others hold a pair each: {pairs}");
+    assert!(pairs >= 9, "expected one pair per segment, except the spare: {pairs}");
     delete_all(&target, 1000..1000 + pairs, small);
     // Two of them fit into a segment, and a half: so some are moved, and then no more.
     wait_for_compaction(&target);

@@ -74,9 +74,9 @@ fn start_reads_are_independent_of_segment_count_at_newest_level() {
         reads
     };
     let [few, many] = [40, 600].map(|shards| reads(Level::NEWEST, shards));
-    assert!(many < 30 && many <= few + 10, "{few} of 20 segments, {many} of 300");
+    assert!(many < 30 && many <= few + 10, "{few} reads for 20 segments, {many} for 300");
     let [few, many] = [40, 600].map(|shards| reads(RELEASED, shards));
-    assert!(many >= few + 2 * 250, "{few} of 20 segments, {many} of 300");
+    assert!(many >= few + 2 * 250, "{few} reads for 20 segments, {many} for 300");
 }
 
 #[test]
@@ -110,7 +110,7 @@ fn no_segment_generation_is_missed_at_any_crash_point() {
             put(&target, 200..210);
             drop(target);
             let (target, _) = open_at(&again, Level::NEWEST);
-            assert!(has(&target, (0..2).chain(100..100 + stored).chain(200..210)), "{what}, and again");
+            assert!(has(&target, (0..2).chain(100..100 + stored).chain(200..210)), "{what}, after reopening");
         }
     }
 }
@@ -174,7 +174,7 @@ fn index_stays_compatible_with_release_until_level_is_raised() {
     let (checkpoint, summaries) = read_checkpoint(&fixture.index_dir(), 30);
     assert_eq!(checkpoint[0], 1);
     for (number, summary) in (0..).zip(summaries) {
-        let (summary, mut order) = (summary.unwrap_or_else(|| panic!("no note of {number}")), 0);
+        let (summary, mut order) = (summary.unwrap_or_else(|| panic!("no summary of segment {number}")), 0);
         fixture.disk.damage(&file_name(number), |contents| {
             order = SegmentHeader::from_bytes(contents).unwrap().order;
         });
@@ -194,7 +194,11 @@ fn index_stays_compatible_with_release_until_level_is_raised() {
     assert!(reads > 60 && has(&target, present()), "{reads} reads");
     fixture.wait_until_idle();
     drop(target);
-    assert_eq!(read_checkpoint(&fixture.index_dir(), 0).0[0], 2, "the release rebuilds this index");
+    assert_eq!(
+        read_checkpoint(&fixture.index_dir(), 0).0[0],
+        2,
+        "the checkpoint must have version 2, which makes the release rebuild the index"
+    );
     let (target, reads) = open_at(&fixture, Level::NEWEST);
     assert!(reads < 30 && has(&target, present()) && target.status().shards == 54, "{reads} reads");
 }
@@ -228,7 +232,7 @@ fn all_headers_are_read_without_intact_generation_journal() {
         assert!(reads > 80 && has(&target, 0..80), "{case}: {reads} reads");
         drop(target);
         let (target, reads) = open_at(&again, Level::NEWEST);
-        assert!(reads < 30 && has(&target, 0..80), "{case}, and again: {reads} reads");
+        assert!(reads < 30 && has(&target, 0..80), "{case}, after reopening: {reads} reads");
     }
 }
 
@@ -253,7 +257,7 @@ fn damaged_checkpointed_header_is_rewritten() {
     fixture.cut_power(0, None);
     assert!(
         has(&open_at(&fixture, Level::NEWEST).0, 0..4),
-        "without an index the headers are all that there is"
+        "the rewritten header must allow recovery without an index"
     );
 }
 

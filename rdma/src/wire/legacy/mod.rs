@@ -98,6 +98,6 @@ mod tests {
         assert_eq!(left_binding, right_binding);
         assert_ne!(third.agree(&to_left, &[1; 32]).unwrap().bytes("binding").unwrap(), left_binding);
         let zero = EphemeralKeyPair::generate().unwrap().agree(&[0; 32], &[1; 32]);
-        assert!(zero.is_err(), "a key that has nothing to do with ours");
+        assert!(zero.is_err(), "a low-order public key should be rejected");
     }
 }

@@ -235,6 +235,9 @@ mod tests {
         assert_eq!(open(&mut opener, &stream, 5).unwrap(), b"lastnextmore");
         let (_, mut old) = cipher_pair();
         old.keys.number = RECORDS_PER_KEY + 1;
-        assert!(open(&mut old, &stream[48..], 5).is_err(), "the first key does not open the last record");
+        assert!(
+            open(&mut old, &stream[48..], 5).is_err(),
+            "the first key should not decrypt the last record"
+        );
     }
 }

@@ -204,7 +204,7 @@ mod tests {
         assert_eq!(attempt.derive("state"), restored.derive("state"));
         assert_ne!(attempt.derive("state"), attempt.derive("nonce"));
         assert_ne!(attempt.derive("state"), SignInAttempt::new().derive("state"));
-        assert_eq!(attempt.derive("verifier").len(), 43, "as long as RFC 7636 wants it");
+        assert_eq!(attempt.derive("verifier").len(), 43, "the length that RFC 7636 requires");
         assert!(restored.matches_state(&attempt.derive("state")) && !restored.matches_state(""));
         assert!(
             SignInAttempt::from_secret("").is_none() && SignInAttempt::from_secret(&"x".repeat(64)).is_none()

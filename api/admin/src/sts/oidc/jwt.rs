@@ -175,7 +175,7 @@ mod tests {
     /// `None`: no key can have signed it.
     fn is_signed(token: &str, keys: &[Key]) -> Option<bool> {
         UnverifiedToken::parse(token)
-            .expect("it is a token")
+            .expect("a well-formed token")
             .verified_by(keys)
             .map(|verified| verified.is_ok())
     }

@@ -182,7 +182,11 @@ mod tests {
         for _ in 0..500 {
             busy.write(&entry);
         }
-        assert_eq!(dropped.load(Ordering::Relaxed), 0, "500 lines fit, whatever clients say");
+        assert_eq!(
+            dropped.load(Ordering::Relaxed),
+            0,
+            "500 lines must fit, however long the client's fields are"
+        );
         for _ in 0..5000 {
             busy.write(&entry);
         }

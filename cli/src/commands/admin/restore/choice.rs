@@ -188,12 +188,16 @@ mod tests {
             let chain = choose(found, BackupFilter { number: None, before_ms })?;
             Ok::<_, anyhow::Error>(chain.backups().map(|backup| backup.catalogue.number).collect::<Vec<_>>())
         };
-        assert_eq!(choose_from(&found, None).unwrap(), [6, 5], "the fifth was cut after the sixth");
+        assert_eq!(choose_from(&found, None).unwrap(), [6, 5], "backup 5 was taken after backup 6");
         assert_eq!(choose_from(&found, Some(54)).unwrap(), [1, 3, 4]);
         assert_eq!(choose_from(&found, Some(30)).unwrap(), [1, 3]);
         assert!(choose_from(&found, Some(9)).unwrap_err().to_string().contains("before 1970-01-01"));
         found[2].backup = Err(IncompleteBackup::Missing { chunks: 1 });
-        assert_eq!(choose_from(&found, Some(54)).unwrap(), [1, 3], "the moment before the damaged one");
+        assert_eq!(
+            choose_from(&found, Some(54)).unwrap(),
+            [1, 3],
+            "falls back to the backup before the damaged one"
+        );
     }
 
     #[test]

@@ -129,7 +129,7 @@ mod tests {
         let with_learner = check_with(&[2, 4], 3, 1, RestoreSource::Backup).unwrap_err();
         assert!(
             with_learner.contains("--from-replica"),
-            "one that does not vote is no part of a majority: {with_learner}"
+            "a non-voter does not count towards a majority: {with_learner}"
         );
         assert!(
             check_with(&[2], 3, 1, RestoreSource::Replica)

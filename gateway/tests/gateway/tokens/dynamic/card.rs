@@ -54,8 +54,9 @@ impl Client {
     fn start(bytes: &[u8], key: &str) -> Self {
         let mut memory = NamedTempFile::new().unwrap();
         memory.write_all(bytes).unwrap();
-        let mut process =
-            Command::new(std::env::var_os(CLIENT).expect("the card's stand-in, which other tests start"));
+        let mut process = Command::new(
+            std::env::var_os(CLIENT).expect("the mock card's client program, set by the parent test"),
+        );
         let process = process.arg(memory.path()).arg(key).stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut process = process.spawn().unwrap();
         let mut stdout = BufReader::new(process.stdout.take().unwrap());
@@ -361,7 +362,7 @@ mod cuobject {
         fn start(bytes: &[u8]) -> Self {
             let mut memory = NamedTempFile::new().unwrap();
             memory.write_all(bytes).unwrap();
-            let program = std::env::var_os(CLIENT).expect("the client, which tools/check-cuobject makes");
+            let program = std::env::var_os(CLIENT).expect("the client program built by tools/check-cuobject");
             let process =
                 Command::new(program).arg(memory.path()).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
             let mut process = process.unwrap();

@@ -84,7 +84,7 @@ mod tests {
                 }
             }
         }
-        panic!("it never ends: {parts:?}");
+        panic!("the allocation does not converge: {parts:?}");
     }
 
     #[test]
@@ -96,7 +96,7 @@ mod tests {
         assert_eq!(settle(Some(100), &mut parts, (2, 90)), (2, true), "others are lowered first");
         assert_eq!(parts.map(|part| part.share), [Some(0), Some(10), Some(90), Some(0)]);
         assert_eq!(settle(Some(100), &mut parts, (2, 91)), (0, false));
-        assert_eq!(settle(Some(200), &mut parts, (0, 20)), (1, true), "what is new is free");
+        assert_eq!(settle(Some(200), &mut parts, (0, 20)), (1, true), "added quota is allocated in one step");
         assert_eq!(settle(None, &mut parts, (0, u64::MAX)), (1, true));
         assert_eq!(parts.map(|part| part.share), [None; 4]);
     }

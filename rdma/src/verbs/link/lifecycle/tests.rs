@@ -43,7 +43,9 @@ async fn idle_end_detects_loss_of_peer_host() {
     // As when the power fails: nothing is said, and nothing there answers any more.
     link.device.links.remove(link.number);
     link.queue_pair.destroy();
-    timeout(Duration::from_secs(300), listening.closed()).await.expect("it is noticed");
+    timeout(Duration::from_secs(300), listening.closed())
+        .await
+        .expect("the client should detect the loss of its peer");
     assert_eq!(listening.error(), Some(ConnectionError::PeerGone));
     drop((grant, listening));
     let pool = client.pool();
@@ -52,7 +54,7 @@ async fn idle_end_detects_loss_of_peer_host() {
             sleep(Duration::from_millis(10)).await;
         }
     };
-    timeout(Duration::from_secs(60), all_freed).await.expect("its memory comes back");
+    timeout(Duration::from_secs(60), all_freed).await.expect("the grant's memory should return to the pool");
 }
 
 /// They were due while another thread posted, and the receive queue was full when that was through.
@@ -68,7 +70,7 @@ async fn deferred_credits_are_returned_when_queue_drains() {
     let accepted = async { listener.accept().await.unwrap().accept(Vec::new()).await.unwrap() };
     let (sender, receiver) = tokio::join!(local.connect(&at, ConnectOptions::default()), accepted);
     let sender = sender.unwrap();
-    let Link::Verbs(link) = receiver.link() else { panic!("it is a device's") };
+    let Link::Verbs(link) = receiver.link() else { panic!("expected a verbs link") };
     // So many that the queue has room when credits are due again, and none when the sender has used all of them.
     for _ in 0..230 {
         sender.send(Bytes::new()).await.unwrap();
@@ -90,7 +92,7 @@ async fn deferred_credits_are_returned_when_queue_drains() {
     link.state.lock().posting = false;
     link.pump();
     for _ in 0..330 {
-        receiver.recv().await.expect("the sender gets credits, and does not give up");
+        receiver.recv().await.expect("the sender should get credits rather than time out");
     }
     for sent in waiting {
         sent.await.unwrap();

@@ -60,7 +60,7 @@ async fn transfers_issue_no_firmware_commands() {
     // More than a window has keys.
     for round in 0..=600_u32 {
         let time_limit = Duration::from_secs(60);
-        timeout(time_limit, transfer(&domains, &ends, round as u8)).await.expect("no transfer takes so long");
+        timeout(time_limit, transfer(&domains, &ends, round as u8)).await.expect("transfer timed out");
     }
     assert_eq!(FIRMWARE_COMMANDS.load(Ordering::Relaxed), before);
     let free = || domains.iter().all(|domain| domain.pool().free_bytes() == domain.pool().capacity_bytes());
@@ -81,7 +81,9 @@ async fn old_key_cannot_access_next_grant() {
         .collect();
     assert!(next.iter().all(|grant| grant.remote().key != remote.key));
     let written = theirs.post_write(filled(&domains[1], 9).freeze(), remote, None).await;
-    let rejected = timeout(Duration::from_secs(60), async { written?.await }).await.expect("it is answered");
+    let rejected = timeout(Duration::from_secs(60), async { written?.await })
+        .await
+        .expect("the write should complete or fail in time");
     assert!(rejected.is_err());
     for grant in next {
         assert!(grant.seal().await.iter().all(|found| *found == 0));
@@ -94,7 +96,7 @@ async fn packets_use_initiators_traffic_class() {
     for traffic_class in [TRAFFIC_CLASS, 0x20] {
         let (_domains, ends) = connect(Tunables { traffic_class, ..Tunables::default() }).await;
         for end in &ends {
-            let Link::Verbs(link) = end.link() else { panic!("it is a device's") };
+            let Link::Verbs(link) = end.link() else { panic!("expected a verbs link") };
             assert_eq!(link.queue_pair.traffic_class(), traffic_class);
         }
     }
@@ -105,10 +107,14 @@ async fn packets_use_initiators_traffic_class() {
 async fn pool_uses_reserved_huge_pages() {
     let pages = "/proc/sys/vm/nr_hugepages";
     std::fs::write(pages, "4").unwrap();
-    assert_eq!(std::fs::read_to_string(pages).unwrap().trim(), "4", "the machine has the memory");
+    assert_eq!(
+        std::fs::read_to_string(pages).unwrap().trim(),
+        "4",
+        "the machine should have memory for 4 huge pages"
+    );
     let domain = open("huge", &ClusterKey::generate(), Tunables::default());
     let maps = std::fs::read_to_string("/proc/self/smaps").unwrap();
-    let (_, pool_mapping) = maps.split_once("tenfour-huge").expect("the pool is mapped");
+    let (_, pool_mapping) = maps.split_once("tenfour-huge").expect("the pool should be mapped");
     let size = pool_mapping.lines().find_map(|line| line.strip_prefix("KernelPageSize:")).unwrap();
     assert_eq!(size.trim(), "2048 kB");
     drop(domain);
