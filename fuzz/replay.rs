@@ -1,22 +1,18 @@
-//! Replays a fuzz target's committed corpus in a plain test. The `fuzz` module of each crate includes it by `#[path]`.
+//! Replays a fuzz target's committed corpus in a regular test. Each crate's `fuzz` module includes this file with `#[path]`.
 //!
-//! A target takes any bytes, asserts what must hold of them, and says whether they were what it decodes. Its corpus is the folder
-//! `fuzz/corpus/TARGET`: *seeds* (`seed-…`), real encodings that the test makes anew and compares, so that no stored or sent format
-//! changes unseen, and what the fuzzer found worth keeping. Every file is replayed as it is, cut off at many lengths, and with many
-//! bits flipped. `TENFOUR_WRITE_SEEDS=1` in the environment writes the seeds that are missing or differ.
+//! A target takes arbitrary bytes, asserts its invariants, and returns whether the input was valid. Its corpus, `fuzz/corpus/TARGET`, holds inputs that the fuzzer found, and *seeds* (`seed-…`): real encodings that the test regenerates and compares, so that no storage or wire format changes unnoticed. Every file is replayed unchanged, truncated at many lengths, and with many single-bit flips. Set `TENFOUR_WRITE_SEEDS=1` to write seeds that are missing or differ.
 //!
-//! Invariant: a folder that is missing or empty, a seed that is not what is encoded today, and a seed that its target does not
-//! take for one, fail the test.
+//! The test fails if the corpus is missing or empty, if a seed differs from the current encoding, or if the target rejects a seed.
 
 use std::path::{Path, PathBuf};
 use std::{env, fs};
 
-/// A corpus stays small: it is for replaying, not for measuring.
+/// Maximum size of a corpus file, to keep the corpus small.
 const FILE_BYTES_MAX: usize = 16 << 10;
-/// Cuts and flipped bits that are tried of each file. Miri takes a thousand times as long for each.
+/// Truncations and bit flips tried per file. Each takes a thousand times as long under Miri.
 const DAMAGES: usize = if cfg!(miri) { 1 } else { 24 };
 
-/// Replays the corpus of `target` through `check`; `seeds` are real encodings, by name.
+/// Replays the corpus of `target` through `check`. `seeds` are named, valid encodings.
 pub(crate) fn replay(target: &str, check: fn(&[u8]) -> bool, seeds: &[(&str, Vec<u8>)]) {
     let mut candidates = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().map(|dir| dir.join("fuzz"));
     let root = candidates.find(|dir| dir.is_dir()).expect("fuzz/ in the workspace root");
@@ -31,7 +27,7 @@ pub(crate) fn replay(target: &str, check: fn(&[u8]) -> bool, seeds: &[(&str, Vec
     let files = files(&corpus);
     assert!(files.len() >= seeds.len(), "{} is missing or empty", corpus.display());
     for path in files {
-        // Shown with the panic when a check fails.
+        // Identifies the file in the test output if a check panics.
         println!("{}", path.display());
         let bytes = fs::read(&path).expect("failed to read a corpus file");
         assert!(bytes.len() <= FILE_BYTES_MAX, "{} is too large for a corpus file", path.display());
@@ -63,7 +59,7 @@ fn files(corpus: &Path) -> Vec<PathBuf> {
     files
 }
 
-/// Cuts and flips, spread evenly, the same in every run.
+/// Checks truncations and bit flips at evenly spaced, deterministic positions.
 fn damaged(bytes: &[u8], check: fn(&[u8]) -> bool) {
     let mut copy = bytes.to_vec();
     for number in 0..DAMAGES.min(bytes.len()) {

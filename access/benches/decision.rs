@@ -1,6 +1,6 @@
-//! What a decision costs: ten policies of ten statements, and a bucket's policy.
+//! Benchmarks policy evaluation with ten identity policies and a bucket policy, of ten statements each.
 //!
-//! `cargo bench -p tenfour-access` prints nanoseconds for each decision, and for the context that a gateway makes of a request.
+//! `cargo bench -p tenfour-access` prints nanoseconds per decision, and per request context built.
 
 use std::hint::black_box;
 use std::sync::Arc;
@@ -26,7 +26,7 @@ fn main() {
         r#""Resource": "arn:aws:s3:::*/home/${aws:username}/N/*", "Condition": {"IpAddress": {"aws:SourceIp": "10.0.0.0/8"}}"#,
         r#""Resource": "arn:aws:s3:::data/*", "Condition": {"StringLike": {"aws:UserAgent": "*Boto*"}, "Bool": {"aws:SecureTransport": "true"}}"#,
     );
-    // All of them are about the user's own folder: only what follows tells them apart.
+    // All statements match the user's home prefix, so only their conditions distinguish them.
     let dirs = policies(
         r#""Resource": "arn:aws:s3:::*/home/${aws:username}/*", "Condition": {"StringEquals": {"s3:ExistingObjectTag/set": "N"}}"#,
         r#""Resource": "arn:aws:s3:::data/home/${aws:username}/*""#,
@@ -53,7 +53,7 @@ fn main() {
     measure("building a request context", || self::context() == Context::default());
 }
 
-/// Ten policies, and one of a bucket, of ten statements each: only the last statement of the last but one allows anything that is asked here.
+/// Builds ten identity policies and a bucket policy, of ten statements each. Only the last statement of the last identity policy allows a benchmarked request.
 fn policies(other: &str, last: &str) -> Vec<Arc<NamedPolicy>> {
     let statement = |policy: usize, number: usize| {
         let resource = if (policy, number) == (9, 9) {

@@ -1,29 +1,28 @@
-//! Access control lists: the grants of a bucket or an object, which S3 has beside policies.
+//! S3 access control lists (ACLs) of buckets and objects.
 
 use crate::{Principal, PrincipalKind};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-/// Most grants of a list (the S3 limit).
+/// Maximum number of grants in an ACL (the S3 limit).
 pub const GRANTS_MAX: usize = 100;
 
-/// What a grant permits.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
 pub enum Permission {
-    /// To list a bucket, or to read an object.
+    /// List a bucket, or read an object.
     Read,
-    /// To create, overwrite and delete objects in a bucket, but not to delete versions.
+    /// Create, overwrite and delete objects in a bucket, but not delete versions.
     Write,
-    /// To read the list.
+    /// Read the ACL.
     ReadAcp,
-    /// To change the list.
+    /// Change the ACL.
     WriteAcp,
-    /// All of that.
+    /// All of the above.
     FullControl,
 }
 
-/// Permissions as S3 names them.
+/// The S3 names of the permissions.
 const PERMISSIONS: [(Permission, &str); 5] = [
     (Permission::Read, "READ"),
     (Permission::Write, "WRITE"),
@@ -32,73 +31,65 @@ const PERMISSIONS: [(Permission, &str); 5] = [
     (Permission::FullControl, "FULL_CONTROL"),
 ];
 
-/// Those whom Amazon has put into groups.
+/// Amazon's predefined grantee groups.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Group {
-    /// Everybody, also without a signature.
+    /// All requesters, including anonymous ones.
     AllUsers,
-    /// Everybody who signs: the cluster's users.
+    /// All requesters that sign their requests, that is, the cluster's users.
     AuthenticatedUsers,
-    /// What delivers the logs of buckets.
+    /// The service that delivers bucket access logs.
     LogDelivery,
 }
 
-/// Groups as S3 names them.
+/// The S3 URIs of the groups.
 const GROUPS: [(Group, &str); 3] = [
     (Group::AllUsers, "http://acs.amazonaws.com/groups/global/AllUsers"),
     (Group::AuthenticatedUsers, "http://acs.amazonaws.com/groups/global/AuthenticatedUsers"),
     (Group::LogDelivery, "http://acs.amazonaws.com/groups/s3/LogDelivery"),
 ];
 
-/// Who is granted something.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Grantee {
-    /// A user, by the access key by which it owns buckets: its canonical id.
+    /// A user, identified by its canonical id (the access key under which it owns buckets).
     User(String),
-    /// A group.
     Group(Group),
 }
 
-/// One line of a list.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Grant {
-    /// Who.
     pub grantee: Grantee,
-    /// What.
     pub permission: Permission,
 }
 
-/// What a list belongs to.
+/// The kind of resource that an ACL is attached to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum AclTarget {
-    /// A bucket.
     Bucket,
-    /// An object, or a version of it.
+    /// An object or object version.
     Object,
 }
 
-/// The list of a bucket or an object.
+/// The ACL of a bucket or an object.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Acl {
-    /// The canonical id of its owner, who may always read and change the list.
+    /// Canonical id of the owner, who may always read and change the ACL.
     pub owner: String,
     /// At most [`GRANTS_MAX`].
     pub grants: Vec<Grant>,
 }
 
 impl Permission {
-    /// By its name.
     pub fn from_name(name: &str) -> Option<Self> {
         PERMISSIONS.iter().find(|(_, known)| *known == name).map(|(permission, _)| *permission)
     }
 
-    /// Its name.
     pub fn name(self) -> &'static str {
         PERMISSIONS.iter().find(|(known, _)| *known == self).map_or("", |(_, name)| name)
     }
 
-    /// Whether it permits an action. Amazon's table "Mapping of ACL permissions and access policy permissions".
+    /// Whether this permission covers `action`, according to Amazon's table "Mapping of ACL permissions and access policy permissions".
     pub fn permits(self, target: AclTarget, action: &str) -> bool {
         let is_in = |actions: &[&str]| actions.iter().any(|known| known.eq_ignore_ascii_case(action));
         match (self, target) {
@@ -122,17 +113,15 @@ impl Permission {
 }
 
 impl Group {
-    /// By its URI.
     pub fn from_uri(uri: &str) -> Option<Self> {
         GROUPS.iter().find(|(_, known)| *known == uri).map(|(group, _)| *group)
     }
 
-    /// Its URI.
     pub fn uri(self) -> &'static str {
         GROUPS.iter().find(|(known, _)| *known == self).map_or("", |(_, uri)| uri)
     }
 
-    /// Whether everybody can be in it.
+    /// Whether a grant to this group counts as public access.
     pub fn is_public(self) -> bool {
         matches!(self, Self::AllUsers | Self::AuthenticatedUsers)
     }
@@ -143,7 +132,7 @@ impl Grantee {
         matches!(self, Self::Group(group) if group.is_public())
     }
 
-    /// Whether it is, or has in it, who asks; `owner` is the access key by which that one owns buckets.
+    /// Whether the requester is this grantee or a member of it. `owner` is the requester's canonical id.
     fn includes(&self, principal: &Principal, owner: Option<&str>) -> bool {
         match self {
             Self::User(id) => owner == Some(id),
@@ -164,23 +153,22 @@ impl fmt::Display for Grantee {
 }
 
 impl Acl {
-    /// The list that gives its owner full control, and nobody else anything.
+    /// Returns an ACL whose only grant gives the owner full control.
     pub fn private(owner: &str) -> Self {
         Self { owner: owner.to_owned(), grants: vec![full_control(owner)] }
     }
 
-    /// Whether it gives nobody but its owner anything.
+    /// Whether the owner is the only grantee.
     pub fn is_private(&self) -> bool {
         self.grants.iter().all(|grant| grant.grantee == Grantee::User(self.owner.clone()))
     }
 
-    /// Whether it gives everybody something.
+    /// Whether any grant is to a public group.
     pub fn is_public(&self) -> bool {
         self.grants.iter().any(|grant| grant.grantee.is_public())
     }
 
-    /// Which grant allows an action to who asks, as decisions tell it. `owner` is the access key by which that one owns buckets; users without
-    /// one are named by no list, but are in groups.
+    /// Returns the reason for the decision if the ACL allows the requester to perform `action`. `owner` is the requester's canonical id; users without one can match only group grants.
     pub fn allows(
         &self,
         target: AclTarget,
@@ -204,21 +192,20 @@ impl Acl {
         Some(format!("the {target_name}'s ACL grants {} to {}", grant.permission.name(), grant.grantee))
     }
 
-    /// Its grants, as buckets and objects keep them; `None` of the list that they have without.
+    /// Serializes the grants for storage with the bucket or object. Returns `None` for the default ACL.
     pub fn to_text(&self) -> Option<String> {
         let is_default = self.grants == [full_control(&self.owner)];
-        // Text and names of variants always become JSON.
+        // Serializing strings and enum variants cannot fail.
         (!is_default).then(|| serde_json::to_string(&self.grants).unwrap_or_default())
     }
 
-    /// The list that is kept so. One that cannot be read grants nothing.
+    /// Parses the output of `to_text`. An unparsable ACL grants nothing.
     pub fn from_text(owner: &str, text: Option<&str>) -> Self {
         let Some(text) = text else { return Self::private(owner) };
         Self { owner: owner.to_owned(), grants: serde_json::from_str(text).unwrap_or_default() }
     }
 }
 
-/// All rights for a user.
 pub fn full_control(user: &str) -> Grant {
     Grant { grantee: Grantee::User(user.to_owned()), permission: Permission::FullControl }
 }

@@ -1,12 +1,12 @@
-//! The access control list that a request asks for, and whether a bucket takes it.
+//! Parses the ACL specified in a request, and validates it against the bucket's settings.
 
 use crate::acl::{Acl, AclTarget, GRANTS_MAX, Grant, Grantee, Group, Permission, full_control};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-/// The header that names a canned list.
+/// The header that names a canned ACL.
 pub const CANNED_ACL_HEADER: &str = "x-amz-acl";
-/// The headers that grant something.
+/// The headers that carry explicit grants.
 const GRANT_HEADERS: [(&str, Permission); 5] = [
     ("x-amz-grant-read", Permission::Read),
     ("x-amz-grant-write", Permission::Write),
@@ -17,44 +17,40 @@ const GRANT_HEADERS: [(&str, Permission); 5] = [
 const BUCKET_OWNER_READ: &str = "bucket-owner-read";
 const BUCKET_OWNER_FULL_CONTROL: &str = "bucket-owner-full-control";
 
-/// Whether a header of this lower-case name asks for a list.
+/// Whether the lower-case header `name` specifies an ACL.
 pub fn is_acl_header(name: &str) -> bool {
     name == CANNED_ACL_HEADER || GRANT_HEADERS.iter().any(|(known, _)| *known == name)
 }
 
-/// Why a list is refused.
+/// Why a requested ACL is rejected.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum AclError {
-    /// Lists are off.
+    /// ACLs are disabled for the bucket.
     #[error("The bucket does not allow ACLs")]
     NotSupported,
-    /// Lists are off in the bucket that is made, or turned off.
+    /// The bucket has an ACL, but is being created with or switched to `BucketOwnerEnforced`.
     #[error("Bucket cannot have ACLs set with ObjectOwnership's BucketOwnerEnforced setting")]
     Enforced,
-    /// No list may let everybody in.
+    /// The bucket blocks public ACLs.
     #[error(
         "Access Denied: public access control lists (ACLs) are prevented by the BlockPublicAcls setting in S3 Block Public Access."
     )]
     Public,
-    /// No canned list is called so.
     #[error("The canned ACL '{0}' is not supported.")]
     UnknownCannedAcl(String),
-    /// One kind of header is enough.
     #[error("Specifying both Canned ACLs and Header Grants is not allowed")]
     CannedAndGrants,
-    /// A header that cannot be read.
+    /// A malformed ACL header.
     #[error("Argument format not recognized")]
     Format,
-    /// Users have no addresses.
+    /// The grantee is an email address, and users have none.
     #[error("The email address you provided does not match any account on record.")]
     Email,
-    /// No such user.
     #[error("Invalid id")]
     NoSuchUser,
-    /// No such group.
     #[error("Invalid group uri")]
     NoSuchGroup,
-    /// Too many grants, or some that say nothing.
+    /// Too many grants, or an incomplete grant.
     #[error(
         "The XML you provided was not well-formed or did not validate against our published schema: an ACL can have at most {GRANTS_MAX} grants, each with one grantee"
     )]
@@ -62,7 +58,7 @@ pub enum AclError {
 }
 
 impl AclError {
-    /// S3's code for it.
+    /// Returns the S3 error code.
     pub fn code(&self) -> &'static str {
         match self {
             Self::NotSupported => "AccessControlListNotSupported",
@@ -78,20 +74,17 @@ impl AclError {
     }
 }
 
-/// What a request says of a list.
+/// The ACL specified in a request.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub enum RequestedAcl {
-    /// Nothing.
     #[default]
     Unspecified,
-    /// A canned list, by its name.
     Canned(String),
-    /// These grants.
     Grants(Vec<Grant>),
 }
 
 impl RequestedAcl {
-    /// From a request's headers, by their lower-case names; others are passed over.
+    /// Parses request headers, whose names must be in lower case. Unrelated headers are ignored.
     pub fn from_headers<'a>(headers: impl Iterator<Item = (&'a str, &'a str)>) -> Result<Self, AclError> {
         let (mut canned, mut grants) = (None, Vec::new());
         for (name, value) in headers {
@@ -113,12 +106,12 @@ impl RequestedAcl {
         }
     }
 
-    /// These grants, if they are not too many.
+    /// Fails if there are more than `GRANTS_MAX` grants.
     pub fn from_grants(grants: Vec<Grant>) -> Result<Self, AclError> {
         if grants.len() > GRANTS_MAX { Err(AclError::Malformed) } else { Ok(Self::Grants(grants)) }
     }
 
-    /// The users whom it names, who have to be there.
+    /// Returns the users named as grantees. The caller must check that they exist.
     pub fn users(&self) -> impl Iterator<Item = &str> {
         let grants = if let Self::Grants(grants) = self { grants.as_slice() } else { &[] };
         grants.iter().filter_map(|grant| match &grant.grantee {
@@ -127,7 +120,7 @@ impl RequestedAcl {
         })
     }
 
-    /// The list that it means, for something of this owner.
+    /// Expands the request into the ACL of a resource owned by `owner`.
     fn to_acl(&self, target: AclTarget, owner: &str, bucket_owner: &str) -> Result<Acl, AclError> {
         let mut acl = Acl::private(owner);
         let name = match self {
@@ -137,7 +130,7 @@ impl RequestedAcl {
         };
         let mut grant = |grantee, permission| acl.grants.push(Grant { grantee, permission });
         match name {
-            // There are no machines of Amazon's whose images could be read.
+            // `aws-exec-read` grants access to EC2, which does not exist here.
             "private" | "aws-exec-read" => {}
             "public-read" => grant(Grantee::Group(Group::AllUsers), Permission::Read),
             "public-read-write" => {
@@ -149,7 +142,7 @@ impl RequestedAcl {
                 grant(Grantee::Group(Group::LogDelivery), Permission::Write);
                 grant(Grantee::Group(Group::LogDelivery), Permission::ReadAcp);
             }
-            // S3 ignores them for buckets, and they say nothing new of what is the bucket owner's.
+            // S3 ignores these for buckets, and they add nothing to an object that the bucket owner owns.
             BUCKET_OWNER_READ | BUCKET_OWNER_FULL_CONTROL
                 if target == AclTarget::Bucket || owner == bucket_owner => {}
             BUCKET_OWNER_READ => grant(Grantee::User(bucket_owner.to_owned()), Permission::Read),
@@ -161,7 +154,7 @@ impl RequestedAcl {
         Ok(acl)
     }
 
-    /// Whether it says no more of an object than what holds without it, when `owns` says whether its writer owns the bucket.
+    /// Whether the request results in the default object ACL. `is_bucket_owner` is true if the writer owns the bucket.
     pub fn is_default(&self, is_bucket_owner: bool) -> bool {
         match self {
             Self::Unspecified => true,
@@ -178,7 +171,7 @@ impl RequestedAcl {
     }
 }
 
-/// The grantees of a header: `id="…", uri="…", emailAddress="…"`, the quotes as one likes.
+/// Parses a grant header: `id="…", uri="…", emailAddress="…"`. The quotes are optional.
 fn parse_grantees(header: &str) -> Result<Vec<Grantee>, AclError> {
     let (mut found, mut rest) = (Vec::new(), header.trim());
     while !rest.is_empty() {
@@ -201,7 +194,7 @@ fn parse_grantees(header: &str) -> Result<Vec<Grantee>, AclError> {
     if found.is_empty() { Err(AclError::Format) } else { Ok(found) }
 }
 
-/// A grantee, by the word that names its kind.
+/// Parses one grantee. `kind` is `id`, `uri` or `emailAddress`.
 pub fn parse_grantee(kind: &str, value: &str) -> Result<Grantee, AclError> {
     match kind.to_ascii_lowercase().as_str() {
         "id" if !value.is_empty() => Ok(Grantee::User(value.to_owned())),
@@ -211,27 +204,25 @@ pub fn parse_grantee(kind: &str, value: &str) -> Result<Grantee, AclError> {
     }
 }
 
-/// To whom the objects of a bucket belong, and whether there are lists.
+/// A bucket's Object Ownership setting: who owns its objects, and whether ACLs are enabled.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub enum Ownership {
-    /// To the bucket's owner; lists are off. New buckets have it.
+    /// The bucket owner owns all objects, and ACLs are disabled. The default for new buckets.
     #[default]
     BucketOwnerEnforced,
-    /// To who writes them, unless that one gives the bucket's owner full control.
+    /// The writer owns an object, unless it uses the `bucket-owner-full-control` canned ACL.
     BucketOwnerPreferred,
-    /// To who writes them.
+    /// The writer owns an object.
     ObjectWriter,
 }
 
 impl Ownership {
-    /// By its name.
     pub fn from_name(name: &str) -> Option<Self> {
         [Self::BucketOwnerEnforced, Self::BucketOwnerPreferred, Self::ObjectWriter]
             .into_iter()
             .find(|known| known.name() == name)
     }
 
-    /// Its name.
     pub fn name(self) -> &'static str {
         match self {
             Self::BucketOwnerEnforced => "BucketOwnerEnforced",
@@ -241,29 +232,28 @@ impl Ownership {
     }
 }
 
-/// What a bucket says of lists.
+/// The bucket settings that affect ACLs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct AclControls {
-    /// Whether there are any.
+    /// Determines whether ACLs are enabled.
     pub ownership: Ownership,
-    /// None may be set that lets everybody in.
+    /// Reject requests that set a public ACL.
     pub blocks_public: bool,
-    /// What lets everybody in does not count.
+    /// Ignore grants to public groups.
     pub ignores_public: bool,
 }
 
 impl AclControls {
-    /// Whether lists count at all.
     pub fn acls_enabled(&self) -> bool {
         self.ownership != Ownership::BucketOwnerEnforced
     }
 
-    /// The list that a bucket is to have.
+    /// Validates the requested ACL of a bucket and returns it.
     pub fn bucket_acl(&self, requested: &RequestedAcl, owner: &str) -> Result<Acl, AclError> {
         self.validate(requested, requested.to_acl(AclTarget::Bucket, owner, owner)?, owner)
     }
 
-    /// The list that an object is to have whose owner stays.
+    /// Validates the requested ACL of an existing object and returns it. The owner does not change.
     pub fn object_acl(
         &self,
         requested: &RequestedAcl,
@@ -273,7 +263,7 @@ impl AclControls {
         self.validate(requested, requested.to_acl(AclTarget::Object, owner, bucket_owner)?, bucket_owner)
     }
 
-    /// The list of an object that is written, with its owner. What nobody signed belongs to the bucket's owner.
+    /// Returns the ACL and owner of a new object. Objects written anonymously belong to the bucket owner.
     pub fn new_object_acl(
         &self,
         requested: &RequestedAcl,
@@ -291,7 +281,7 @@ impl AclControls {
 
     fn validate(&self, requested: &RequestedAcl, acl: Acl, bucket_owner: &str) -> Result<Acl, AclError> {
         if !self.acls_enabled() {
-            // What says no more than what holds anyway.
+            // With ACLs disabled, accept only requests that are equivalent to the default.
             let is_default = match requested {
                 RequestedAcl::Unspecified => true,
                 RequestedAcl::Canned(name) => ["private", BUCKET_OWNER_FULL_CONTROL].contains(&name.as_str()),
@@ -323,7 +313,7 @@ mod tests {
         grants.collect::<Vec<_>>().join(", ")
     }
 
-    /// Amazon's table of canned lists, for an object of bob's in a bucket of alice's.
+    /// Amazon's table of canned ACLs, for an object that bob writes to alice's bucket.
     #[test]
     fn canned_acls_match_aws_table() {
         for (name, object, bucket) in [

@@ -1,18 +1,18 @@
-//! What new buckets begin with, where their cluster has it otherwise than S3.
+//! Cluster-wide overrides of S3's default settings for new buckets.
 
 use crate::acl_request::Ownership;
 use serde::{Deserialize, Serialize};
 
-/// The name of the document among IAM's.
+/// The name under which the defaults are stored among the IAM documents.
 pub const DOCUMENT_NAME: &str = "defaults";
 
-/// What new buckets begin with, when the request that makes one does not say.
+/// Settings of a new bucket that apply unless the CreateBucket request specifies them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(default)]
 pub struct BucketDefaults {
-    /// To whom their objects belong, and whether they have access control lists.
+    /// Determines who owns objects, and whether ACLs are enabled.
     pub object_ownership: Ownership,
-    /// Whether they have a public access block, with all that it can block.
+    /// Whether new buckets have all Block Public Access settings enabled.
     pub public_access_block: bool,
 }
 
@@ -23,14 +23,13 @@ impl Default for BucketDefaults {
 }
 
 impl BucketDefaults {
-    /// From the document. What cannot be read opens nothing.
+    /// Parses the stored document. Falls back to the restrictive S3 defaults if it is missing or unparsable.
     pub fn from_document(document: Option<&String>) -> Self {
         document.and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default()
     }
 
-    /// As a document.
     pub fn to_text(&self) -> String {
-        // Names and a truth always become JSON.
+        // Serializing an enum variant and a boolean cannot fail.
         serde_json::to_string(self).unwrap_or_default()
     }
 }

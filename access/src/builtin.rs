@@ -1,17 +1,15 @@
-//! Managed policies that every cluster has, named as Amazon's are, so that tools find them where they look.
+//! Built-in managed policies. They use Amazon's names and ARNs, so that existing tools find them.
 
-/// A policy that nobody can change.
+/// An immutable managed policy.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct BuiltinPolicy {
-    /// Its name; its ARN is `arn:aws:iam::aws:policy/NAME`.
+    /// The ARN is `arn:aws:iam::aws:policy/NAME`.
     pub name: &'static str,
-    /// What it is for.
     pub description: &'static str,
-    /// The document.
+    /// The JSON policy document.
     pub text: &'static str,
 }
 
-/// What the ARNs of these policies begin with.
 const ARN_PREFIX: &str = "arn:aws:iam::aws:policy/";
 
 const ALL: [BuiltinPolicy; 6] = [
@@ -117,12 +115,12 @@ const ALL: [BuiltinPolicy; 6] = [
     },
 ];
 
-/// All of them, by their names.
+/// Returns all built-in policies, sorted by name.
 pub fn all() -> &'static [BuiltinPolicy] {
     &ALL
 }
 
-/// The one of this name or ARN.
+/// Looks up a built-in policy by name or ARN.
 pub fn find(name: &str) -> Option<&'static BuiltinPolicy> {
     let name = name.strip_prefix(ARN_PREFIX).unwrap_or(name);
     ALL.iter().find(|policy| policy.name == name)

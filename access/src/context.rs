@@ -1,4 +1,4 @@
-//! What conditions may ask about a request.
+//! The request context that policy conditions are evaluated against.
 
 /// Condition keys and their values. Names are compared without regard to case, as IAM does.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -14,7 +14,7 @@ impl Context {
         }
     }
 
-    /// Forgets all values of a key.
+    /// Removes all values of a key.
     pub fn remove(&mut self, key: &str) {
         self.0.retain(|(known, _)| !known.eq_ignore_ascii_case(key));
     }
@@ -24,12 +24,12 @@ impl Context {
         self.0.retain(|(key, _)| keep(key));
     }
 
-    /// The values of a key; `None` when the request has none such.
+    /// Returns the values of a key, or `None` if the request does not have it.
     pub fn get(&self, key: &str) -> Option<&[String]> {
         self.0.iter().find(|(known, _)| known.eq_ignore_ascii_case(key)).map(|(_, values)| values.as_slice())
     }
 
-    /// The same, by a name that is in lower case.
+    /// Like `get`, for a key that is already in lower case.
     pub(crate) fn get_lowercase(&self, key: &str) -> Option<&[String]> {
         self.0.iter().find(|(known, _)| known == key).map(|(_, values)| values.as_slice())
     }

@@ -1,4 +1,4 @@
-//! The decision, as Amazon's policy evaluation logic has it for one account.
+//! Authorization decisions, following Amazon's policy evaluation logic for a single account.
 
 use crate::policy::{PreparedRequest, PrincipalMatch};
 use crate::session::UNAUTHORIZED_NAME;
@@ -7,34 +7,33 @@ use std::borrow::Cow;
 use std::fmt;
 use std::sync::Arc;
 
-/// What the actions on roles begin with, in lower case.
+/// Lower-case prefixes of the actions that a role's trust policy governs.
 const TRUST_ACTIONS: [&str; 3] = ["sts:assumerole", "sts:tagsession", "sts:setsourceidentity"];
 
-/// All that has a say in it.
+/// The policies and grants that apply to a request.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ApplicablePolicies<'a> {
     /// The policies of the user and its groups, or of the role.
     pub identity: &'a [Arc<NamedPolicy>],
-    /// What those can allow at most.
+    /// The permissions boundary, which limits what the identity policies can allow.
     pub boundary: Option<&'a NamedPolicy>,
-    /// What a session can do at most: one of them has to allow it.
+    /// Session policies. If there are any, one of them must allow the request.
     pub session: &'a [Arc<NamedPolicy>],
-    /// The policy of the bucket, or who may assume the role.
+    /// The bucket policy, or the role's trust policy.
     pub resource: Option<&'a NamedPolicy>,
-    /// The resource belongs to who asks.
+    /// Whether the requester owns the resource.
     pub is_owner: bool,
-    /// A list of grants names who asks, or everybody.
+    /// Description of the ACL grant that allows the request, if any.
     pub acl_grant: Option<&'a str>,
-    /// Policies of the resource that let everybody in do not count for others than its owner's cluster.
+    /// `RestrictPublicBuckets`: a public resource policy allows nothing to principals outside the account.
     pub restricts_public: bool,
 }
 
-/// Whether it may be done, and why.
+/// The result of authorizing a request.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Decision {
-    /// It may.
     pub is_allowed: bool,
-    /// Which statement or rule said so.
+    /// The statement or rule that decided.
     pub reason: String,
 }
 
@@ -54,11 +53,9 @@ impl fmt::Display for Decision {
     }
 }
 
-/// Decides.
+/// Authorizes a request.
 ///
-/// What any policy denies is denied. Else the resource's policy may allow it directly; else something has to allow it, and so do the boundary and
-/// a policy of the session, where there are any. Root may do everything, so that it cannot be locked out; its sessions are limited by their
-/// policies. A federated user may only do what its issuer may, unless the resource's policy names it; what is denied to the issuer is denied to it.
+/// An explicit deny in any policy wins. Otherwise the resource policy may allow the request directly. Failing that, the request needs an allow, and must also be allowed by the permissions boundary and a session policy, if present. Root may do everything, so that it cannot be locked out, but its sessions are limited by their policies. A federated user may do only what its issuer may, unless the resource policy names it; an explicit deny for the issuer always applies to it.
 pub fn decide(policies: &ApplicablePolicies<'_>, request: &Request<'_>) -> Decision {
     let is_root = request.principal.kind == PrincipalKind::Root;
     if is_root && policies.session.is_empty() {
@@ -82,18 +79,18 @@ pub fn decide(policies: &ApplicablePolicies<'_>, request: &Request<'_>) -> Decis
     }
 }
 
-/// A statement that has a say in a decision.
+/// A policy statement that matches a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct MatchedStatement<'a> {
-    /// What its policy is called.
+    /// Name of the statement's policy.
     pub policy: &'a str,
-    /// `statement "ReadOnly"`, or by its place: `statement 2`.
+    /// `statement "ReadOnly"`, or its position if it has no `Sid`: `statement 2`.
     pub statement: &'a str,
     /// Whether it allows the request.
     pub allows: bool,
 }
 
-/// The statements of some policies that are about a request.
+/// Returns the statements of `policies` that match the request.
 pub fn matching_statements<'a>(
     policies: impl IntoIterator<Item = &'a NamedPolicy>,
     request: &Request<'_>,
@@ -109,11 +106,11 @@ pub fn matching_statements<'a>(
     })
 }
 
-/// A request as policies are held against it.
+/// Normalizes the request for matching and passes it to `evaluate_fn`.
 fn with_prepared_request<T>(request: &Request<'_>, evaluate_fn: impl FnOnce(&PreparedRequest<'_>) -> T) -> T {
     let mut buffer = [0; 64];
     let action = to_lowercase(request.action, &mut buffer);
-    // What has no name is all of it.
+    // An S3 action without a specific resource applies to all buckets.
     let resource = match request.resource {
         "*" if action.starts_with("s3:") => "arn:aws:s3:::*",
         resource => resource,
@@ -135,7 +132,7 @@ fn evaluate(policies: &ApplicablePolicies<'_>, is_root: bool, query: &PreparedRe
     }
 }
 
-/// Without memory of its own, where the action is one that there is.
+/// Does not allocate if the action fits in `buffer`, as all known actions do.
 fn to_lowercase<'a>(action: &str, buffer: &'a mut [u8; 64]) -> Cow<'a, str> {
     let Some(copy) = buffer.get_mut(..action.len()) else { return action.to_ascii_lowercase().into() };
     copy.copy_from_slice(action.as_bytes());
@@ -143,7 +140,7 @@ fn to_lowercase<'a>(action: &str, buffer: &'a mut [u8; 64]) -> Cow<'a, str> {
     String::from_utf8_lossy(copy)
 }
 
-/// A statement and its policy, as reasons tell it.
+/// Names a statement and its policy in the reason for a decision.
 #[derive(Clone, Copy)]
 struct StatementRef<'a>(&'a str, &'a str);
 
@@ -168,7 +165,7 @@ fn find_allowing<'a>(
 }
 
 impl ApplicablePolicies<'_> {
-    /// An explicit denial, wherever it stands.
+    /// Returns the first explicit deny in any of the policies.
     fn explicit_deny(&self, query: &PreparedRequest<'_>) -> Option<Decision> {
         let identity = self.identity.iter().chain(self.session).map(|policy| &**policy);
         self.resource
@@ -178,10 +175,9 @@ impl ApplicablePolicies<'_> {
             .find_map(|policy| denial(policy, query))
     }
 
-    /// What allows it, if boundary and session do too; or the decision, if that is made.
+    /// Returns the reason for an allow that is still subject to the boundary and session policies, or `Err` with a final decision.
     fn find_allow(&self, query: &PreparedRequest<'_>) -> Result<String, Decision> {
-        // Who may assume a role is for the role to say: the policies of who asks do not suffice.
-        // `sts:TagSession` also applies to federated users, which have no trust policy.
+        // Assuming a role requires its trust policy: the requester's own policies do not suffice. `sts:TagSession` also applies to federated users, which have no trust policy.
         let is_trust = TRUST_ACTIONS.iter().any(|action| query.request.action.starts_with(action))
             && !query.request.resource.starts_with("arn:aws:sts::");
         let by_resource = self.resource_allow(query);
@@ -215,20 +211,20 @@ impl ApplicablePolicies<'_> {
         }
     }
 
-    /// What the resource's policy allows, if it counts for who asks.
+    /// Returns the resource policy's allowing statement, unless `restricts_public` disables it for this requester.
     fn resource_allow(&self, query: &PreparedRequest<'_>) -> Option<(PrincipalMatch, StatementRef<'_>)> {
         let policy = self.resource?;
         let is_restricted = self.restricts_public && !query.request.principal.is_in_account();
         if is_restricted && policy.policy.is_public() { None } else { find_allowing(policy, query) }
     }
 
-    /// Whether a policy that names who asks names this very session, and not the user that it is of.
+    /// Whether a policy that names the requester names the session itself, rather than the user behind it.
     fn names_session(&self, query: &PreparedRequest<'_>) -> bool {
         let kind = query.request.principal.kind;
         self.session.is_empty() || matches!(kind, PrincipalKind::AssumedRole | PrincipalKind::FederatedUser)
     }
 
-    /// What does not allow it, of those that have to.
+    /// Returns a denial if the boundary or the session policies do not allow the request.
     fn check_limits(&self, query: &PreparedRequest<'_>) -> Option<Decision> {
         let allows = |policy: &NamedPolicy| policy.policy.find_allow(query).is_some();
         if let Some(boundary) = self.boundary.filter(|boundary| !allows(boundary)) {

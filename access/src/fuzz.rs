@@ -1,10 +1,9 @@
-//! What must hold of any text that is read as a policy: the fuzz target of this crate, which a plain test replays over `fuzz/corpus`.
+//! The fuzz target for policy parsing and evaluation. A unit test replays it over `fuzz/corpus`.
 
 use crate::{ApplicablePolicies, Context, NamedPolicy, Policy, Principal, PrincipalKind, Request, decide};
 use std::sync::Arc;
 
-/// Policy documents. Reading one never panics and is the same each time; so is deciding by it. Whoever is denied by a policy is not allowed by
-/// it, and what it allows is allowed through it alone.
+/// Checks that parsing and evaluation never panic and are deterministic, that an explicit deny wins, and that a policy used as its own boundary changes nothing. Returns whether the input is a valid policy.
 pub fn policy(bytes: &[u8]) -> bool {
     let Ok(text) = std::str::from_utf8(bytes) else { return false };
     let identity = Policy::parse_identity(text);

@@ -1,6 +1,6 @@
-//! Who may do what: one decision, by the language that Amazon's IAM has for it.
+//! Access control: IAM identities, policies, ACLs and authorization decisions, compatible with Amazon's IAM.
 //!
-//! Pure: no I/O, no clock, no chance. Whatever is not understood denies.
+//! The crate is pure: no I/O, clocks or randomness. Anything that it cannot interpret results in a denial.
 
 pub mod acl;
 pub mod acl_request;

@@ -1,4 +1,4 @@
-//! Policy documents.
+//! Parsing and matching of policy documents.
 
 mod arn;
 mod bigrams;
@@ -30,41 +30,40 @@ use std::collections::BTreeMap;
 /// The unique ids of the users, roles and role sessions that a policy names, by their ARNs at the time it was stored.
 pub type PrincipalIds = BTreeMap<String, String>;
 
-/// A policy that was read.
+/// A parsed policy.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Policy {
-    /// First those that deny.
+    /// The `Deny` statements come first.
     statements: Box<[Statement]>,
     deny_count: usize,
     is_public: bool,
 }
 
-/// A policy, and where it comes from, as decisions tell it.
+/// A policy with a description of its origin, for use in the reasons for decisions.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct NamedPolicy {
     /// Such as `policy ReadOnlyAccess of the group analysts`.
     pub name: String,
-    /// The policy.
     pub policy: Policy,
 }
 
 impl Policy {
-    /// Reads a policy that says what its holder may do.
+    /// Parses an identity policy.
     pub fn parse_identity(text: &str) -> Result<Self, PolicyError> {
         Self::parse(text, PolicyKind::Identity)
     }
 
-    /// Reads a policy that says who may do what to a resource: a bucket, or a role that is to be assumed. The latter has only actions of STS.
+    /// Parses a resource policy: a bucket policy or a role's trust policy. The latter may have only STS actions.
     pub fn parse_resource(text: &str) -> Result<Self, PolicyError> {
         Self::parse_trust(text).or_else(|_| Self::parse(text, PolicyKind::Resource))
     }
 
-    /// Reads a policy that says who may assume a role.
+    /// Parses a role's trust policy.
     pub fn parse_trust(text: &str) -> Result<Self, PolicyError> {
         Self::parse(text, PolicyKind::Trust)
     }
 
-    /// Reads a policy that is to be that of this bucket, with all that S3 minds.
+    /// Parses a policy for the bucket `name`, with S3's additional checks on bucket policies.
     pub fn parse_bucket(text: &str, name: &str) -> Result<Self, PolicyError> {
         let policy = Self::parse(text, PolicyKind::Resource)?;
         for statement in &policy.statements {
@@ -158,12 +157,12 @@ impl Policy {
             .flat_map(|element| &element.list)
     }
 
-    /// Whether it lets the public in, as S3 has it for `GetBucketPolicyStatus` and the block of public access.
+    /// Whether the policy is public, as S3 defines it for `GetBucketPolicyStatus` and Block Public Access.
     pub fn is_public(&self) -> bool {
         self.is_public
     }
 
-    /// The statements that are about a request and who asks, and whether each allows it.
+    /// Returns the label of each statement that matches the request and its principal, and whether it is an `Allow`.
     pub(crate) fn matching<'a>(
         &'a self,
         query: &PreparedRequest<'_>,
@@ -174,7 +173,7 @@ impl Policy {
         self.statements.iter().filter(applies).map(|statement| (&*statement.label, statement.allows))
     }
 
-    /// The statement that denies a request.
+    /// Returns the label of the first statement that denies the request.
     pub(crate) fn find_deny<'a>(&'a self, query: &PreparedRequest<'_>) -> Option<&'a str> {
         let mut denies = self.statements[..self.deny_count].iter();
         let denial = denies
@@ -182,7 +181,7 @@ impl Policy {
         denial.map(|statement| &*statement.label)
     }
 
-    /// The statement that allows a request, and how it names who asks: the way that counts for most.
+    /// Returns the label of the `Allow` statement with the strongest principal match, and that match.
     pub(crate) fn find_allow<'a>(&'a self, query: &PreparedRequest<'_>) -> Option<(PrincipalMatch, &'a str)> {
         let mut best: Option<(PrincipalMatch, &str)> = None;
         for statement in &self.statements[self.deny_count..] {

@@ -1,38 +1,35 @@
-//! Who asks.
+//! The principal that makes a request.
 
 use std::sync::Arc;
 
 /// The service principal that writes server access logs.
 pub const LOG_DELIVERY: &str = "logging.s3.amazonaws.com";
 
-/// The one account of a cluster, the same in all, so that policies can be carried from one to another.
+/// The id of a cluster's single account. It is the same in all clusters, so that policies are portable between them.
 pub const ACCOUNT: &str = "000000000000";
 
-/// What kind of principal it is.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum PrincipalKind {
-    /// Who signed nothing.
+    /// The sender of an unsigned request.
     Anonymous,
     /// The cluster's administrator.
     Root,
-    /// A user.
     User,
-    /// Who assumed a role.
+    /// A session of a role.
     AssumedRole,
-    /// Who has a token of an identity provider, and asks for a role with it.
+    /// The holder of an identity provider's token, requesting to assume a role.
     Federated,
-    /// For whom a user asked for credentials.
+    /// A session that a user obtained with `GetFederationToken`.
     FederatedUser,
     /// The cluster itself, acting as one of Amazon's services. Its name is in [`Principal::id`].
     Service,
 }
 
-/// Who asks, as policies name it.
+/// The requester, as policies identify it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Principal {
-    /// What kind of principal it is.
     pub kind: PrincipalKind,
-    /// `arn:aws:iam::ACCOUNT:user/alice`, or `arn:aws:sts::ACCOUNT:assumed-role/ROLE/SESSION`; empty for nobody.
+    /// `arn:aws:iam::ACCOUNT:user/alice` or `arn:aws:sts::ACCOUNT:assumed-role/ROLE/SESSION`; empty if anonymous.
     pub arn: String,
     /// The role of a session, `arn:aws:iam::ACCOUNT:role/ROLE`.
     pub role: Option<String>,
@@ -40,14 +37,14 @@ pub struct Principal {
     pub issuer: Option<Arc<Principal>>,
     /// `aws:userid`: a user's unique id, or `ROLE-ID:SESSION`.
     pub id: String,
-    /// `aws:username`, of users.
+    /// `aws:username`; set for users only.
     pub name: Option<String>,
-    /// How lists of grants and answers name it: the access key by which it owns buckets.
+    /// The id used in ACLs and responses: the access key under which the principal owns buckets.
     pub canonical_id: Option<String>,
 }
 
 impl Principal {
-    /// Who signed nothing.
+    /// Returns the principal of unsigned requests.
     pub fn anonymous() -> Self {
         Self {
             kind: PrincipalKind::Anonymous,
@@ -60,7 +57,7 @@ impl Principal {
         }
     }
 
-    /// Who has a token of an identity provider: `arn:aws:iam::ACCOUNT:oidc-provider/HOST/PATH`, and the subject that it names.
+    /// Returns the principal of a web identity token. `provider` is `arn:aws:iam::ACCOUNT:oidc-provider/HOST/PATH`.
     pub fn federated(provider: &str, subject: &str) -> Self {
         Self {
             kind: PrincipalKind::Federated,
@@ -75,12 +72,12 @@ impl Principal {
         Self { kind: PrincipalKind::Service, id: LOG_DELIVERY.to_owned(), ..Self::anonymous() }
     }
 
-    /// Whether it has credentials of this cluster.
+    /// Whether the principal's credentials belong to this cluster.
     pub fn is_in_account(&self) -> bool {
         !matches!(self.kind, PrincipalKind::Anonymous | PrincipalKind::Federated | PrincipalKind::Service)
     }
 
-    /// Whether its token is of an identity provider, which is named by its ARN or by its host and path.
+    /// Whether the principal's token comes from `provider`, given as an ARN or as a host and path.
     pub fn is_from_provider(&self, provider: &str) -> bool {
         let host = || self.arn.split_once(":oidc-provider/").map(|(_, host)| host);
         self.kind == PrincipalKind::Federated && (self.arn == provider || host() == Some(provider))

@@ -1,31 +1,28 @@
-//! What is asked: the request that policies are held against.
+//! The request that policies are evaluated against.
 
 use crate::{ACCOUNT, Context, Principal, PrincipalKind};
 
-/// What somebody wants to do.
+/// A request to authorize.
 #[derive(Clone, Copy, Debug)]
 pub struct Request<'a> {
-    /// Who.
     pub principal: &'a Principal,
     /// Such as `s3:GetObject`.
     pub action: &'a str,
-    /// Such as `arn:aws:s3:::bucket/key`; `*` for what has no name.
+    /// Such as `arn:aws:s3:::bucket/key`; `*` if the action has no specific resource.
     pub resource: &'a str,
-    /// All else that is known of it.
+    /// The request's condition keys.
     pub context: &'a Context,
 }
 
 /// The values of a condition key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Values<'a> {
-    /// One.
     One(&'a str),
-    /// Any number.
     Many(&'a [String]),
 }
 
 impl<'a> Values<'a> {
-    /// Its only value.
+    /// Returns the value if there is exactly one.
     pub fn single(self) -> Option<&'a str> {
         match self {
             Self::One(value) => Some(value),
@@ -34,7 +31,6 @@ impl<'a> Values<'a> {
         }
     }
 
-    /// All of them.
     pub fn iter(self) -> impl Iterator<Item = &'a str> {
         let (one, many) = match self {
             Self::One(value) => (Some(value), &[][..]),
@@ -45,7 +41,7 @@ impl<'a> Values<'a> {
 }
 
 impl<'a> Request<'a> {
-    /// The values of a condition key, whose name is in lower case. What is said of the principal comes from nowhere else.
+    /// Returns the values of a lower-case condition key. Keys that describe the principal are derived from it, never from the context.
     pub fn values(&self, key: &str) -> Option<Values<'a>> {
         let Some(name) = key.strip_prefix("aws:") else {
             return self.context.get_lowercase(key).map(Values::Many);

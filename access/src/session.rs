@@ -1,53 +1,52 @@
-//! Temporary credentials, as their token describes them.
+//! Temporary credentials, as encoded in their session token.
 
 use serde::{Deserialize, Serialize};
 
-/// Marks, in [`Session::context`], a federated user whose issuer had no policy that allows its name. Grants to that name give it nothing.
+/// Key in [`Session::context`] that marks a federated user whose name none of its issuer's policies allowed. Grants to that name do not apply to it.
 pub const UNAUTHORIZED_NAME: &str = "tenfour:UnauthorizedName";
 
-/// What is known of a session: it needs no lookup of its own.
+/// The contents of a session token. Sessions need no stored record.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Session {
-    /// Its access key, which begins with `ASIA`.
+    /// Starts with `ASIA`.
     pub access_key: String,
-    /// Whose it is.
     pub of: SessionSubject,
-    /// Policies that limit it further, as JSON.
+    /// Session policies as JSON. They further restrict the subject's permissions.
     pub policies: Vec<String>,
-    /// Condition keys that it brings, such as the claims of a web identity.
+    /// Condition keys that the session supplies, such as the claims of a web identity.
     pub context: Vec<(String, String)>,
-    /// When it was issued, seconds since 1970.
+    /// Issue time in seconds since the Unix epoch.
     pub issued_s: u64,
-    /// When it ends, seconds since 1970.
+    /// Expiry time in seconds since the Unix epoch.
     pub expires_s: u64,
 }
 
-/// Whose session it is.
+/// The identity that a session acts as.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum SessionSubject {
-    /// A user's, by the access key that asked for it.
+    /// A user's own session.
     User {
-        /// That access key.
+        /// The access key that requested the session.
         access_key: String,
-        /// What stands for the secret key that it had: with another one, the session is nobody's.
+        /// Digest of the secret key at issue time. Changing the secret invalidates the session.
         secret_digest: String,
     },
-    /// That of who assumed a role.
+    /// A session of an assumed role.
     Role {
         /// The role's name.
         role: String,
-        /// Its unique id: a role that is made again is another.
+        /// The role's unique id. A role recreated with the same name has a different one.
         id: String,
-        /// What the session is called.
+        /// The session name.
         name: String,
     },
-    /// That of somebody for whom a user asked for credentials.
+    /// A federated user, for which a user requested credentials.
     Federated {
-        /// The user's access key.
+        /// The issuing user's access key.
         access_key: String,
-        /// As of `User`.
+        /// As in `User`.
         secret_digest: String,
-        /// Who it is.
+        /// The federated user's name.
         name: String,
     },
 }

@@ -1,20 +1,19 @@
-//! What some work takes: time, and CPU of this process and of the servers beside it.
+//! Measures the wall-clock time of an operation, and the CPU time of this process and the local servers.
 
 use super::processes::{CpuSeconds, Processes, cpu_seconds};
 use anyhow::Result;
 use std::time::Instant;
 
-/// What some work took.
 pub(super) struct Cost {
     pub(super) seconds: f64,
-    /// CPU of the servers, by role.
+    /// CPU time of the servers, by role.
     pub(super) servers: CpuSeconds,
-    /// CPU of this process.
+    /// CPU time of this process.
     pub(super) client_seconds: f64,
 }
 
 impl Cost {
-    /// Does the work.
+    /// Runs `work`, and returns its result and cost.
     pub(super) async fn measure<T>(
         processes: &Processes,
         work: impl Future<Output = Result<T>>,
@@ -32,7 +31,7 @@ impl Cost {
         Ok((result, Self { seconds, servers, client_seconds }))
     }
 
-    /// Of all servers.
+    /// Returns the total CPU time of all servers.
     pub(super) fn servers_seconds(&self) -> f64 {
         self.servers.values().sum()
     }

@@ -1,5 +1,4 @@
-//! `tenfour bench encode`: every encoder of this machine beside `reed-solomon-erasure`, ISA-L and the memory bus, and the GPU, if there is
-//! one. What is measured, and how, is in `tenfour_erasure::bench` and `tenfour_gpu::measure`; here are the options and the file.
+//! `tenfour bench encode`: compares every encoder on this machine, including the GPU if present, with `reed-solomon-erasure`, ISA-L and memory bandwidth. The measurements are in `tenfour_erasure::bench` and `tenfour_gpu::measure`; this module handles the options and output.
 
 use anyhow::{Context, Result};
 use serde_json::{Value, json};
@@ -11,7 +10,7 @@ use tenfour_gpu::measure::Row as GpuRow;
 use tenfour_gpu::{Gpu, When};
 use tenfour_report::units::ByteSize;
 
-/// Each row of the GPU is measured for so many turns of a processor's kernel, since its first launches cost more.
+/// GPU rows are measured this many times longer than CPU rows, because the first launches are slower.
 const GPU_TIME_FACTOR: u32 = 25;
 
 /// Options of `tenfour bench encode`.
@@ -34,7 +33,6 @@ pub struct EncodeArguments {
     json: Option<PathBuf>,
 }
 
-/// Measures and prints.
 pub fn run(arguments: &EncodeArguments) -> Result<()> {
     let options = Options {
         shard_bytes: arguments.shards.iter().map(|size| size.as_usize()).collect(),
@@ -48,7 +46,7 @@ pub fn run(arguments: &EncodeArguments) -> Result<()> {
     match Gpu::open(tenfour_erasure::best(), When::Always, 1) {
         Err(error) => println!("{error}"),
         Ok(gpu) => match gpu.bench(&options.shard_bytes, options.slice * GPU_TIME_FACTOR) {
-            // The others were measured all the same.
+            // Not fatal: the CPU results are still valid.
             Err(error) => println!("failed to measure {}: {error}", gpu.device_name()),
             Ok(measured) => {
                 print_gpu(gpu.device_name(), &measured);
@@ -106,7 +104,7 @@ fn row(row: &Row) -> Value {
 mod tests {
     use super::*;
 
-    /// Not how fast: that everybody is there, computes the right bytes, and is in the file under its name.
+    /// Ignores speed; checks that every encoder runs, produces correct output, and appears in the file under its name.
     #[test]
     fn json_has_a_row_for_every_encoder() {
         let dir = tempfile::tempdir().unwrap();

@@ -1,4 +1,4 @@
-//! Which gateway, or other S3 server, `tenfour bench rdma`, `train` and `encryption` load: that of a cluster on this machine, or where their options say.
+//! Selects the gateway, or other S3 server, that `tenfour bench rdma`, `train` and `encryption` run against: either a local cluster's, or the one given by the options.
 
 use super::processes::Processes;
 use anyhow::{Context, Result, bail};
@@ -48,22 +48,22 @@ pub struct GatewayArguments {
 }
 
 impl GatewayArguments {
-    /// Whether a transport of RDMA was asked for, and not only found.
+    /// Whether an RDMA transport was requested explicitly, as opposed to discovered.
     pub(super) fn requests_rdma(&self) -> bool {
         !self.fabric.is_empty() || !self.at.is_empty()
     }
 }
 
-/// A gateway, and who loads it.
+/// The gateway under test, and the credentials to use with it.
 #[derive(Clone)]
 pub(super) struct TargetGateway {
     pub(super) http: String,
-    /// Where it serves S3 over RDMA, if it does.
+    /// Endpoints for S3 over RDMA; empty if it is not served.
     pub(super) rdma: Vec<Endpoint>,
     pub(super) region: String,
     pub(super) keys: Credentials,
     pub(super) processes: Processes,
-    /// Of a cluster on this machine.
+    /// The cluster's directory, if it is a local cluster.
     dir: Option<PathBuf>,
     ca_bundle: Option<PathBuf>,
     bucket: String,
@@ -90,7 +90,7 @@ impl TargetGateway {
         Ok(gateway)
     }
 
-    /// The first gateway of a cluster on this machine.
+    /// Selects the first gateway of a local cluster.
     fn from_local_cluster(dir: &Path, arguments: &GatewayArguments) -> Result<Self> {
         cluster_section_of(dir)?.timeout_scale.set_for_process();
         let file: GatewayFile = config::read(&dir.join("gateway-1").join("config.toml"))?;
@@ -133,7 +133,7 @@ impl TargetGateway {
         })
     }
 
-    /// That it serves S3 over RDMA.
+    /// Fails unless the gateway serves S3 over RDMA.
     pub(super) fn check_rdma(&self) -> Result<()> {
         match self.rdma.is_empty() {
             true => bail!("no endpoint for S3 over RDMA{}", self.rdma_hint()),
@@ -141,7 +141,7 @@ impl TargetGateway {
         }
     }
 
-    /// What to do for S3 over RDMA, where there is none.
+    /// Returns an error message suffix that explains how to enable S3 over RDMA; empty if there are endpoints already.
     fn rdma_hint(&self) -> String {
         match &self.dir {
             _ if !self.rdma.is_empty() => String::new(),
@@ -152,7 +152,7 @@ impl TargetGateway {
         }
     }
 
-    /// The bucket over HTTP; it is there afterwards.
+    /// Creates the bucket if needed, and returns an HTTP client for it.
     pub(super) async fn bucket(&self) -> Result<S3> {
         let (keys, trusted) = (&self.keys, self.ca_bundle.as_deref());
         let (http, region) = (&self.http, &self.region);
@@ -165,7 +165,6 @@ impl TargetGateway {
         Ok(client)
     }
 
-    /// The same, with another bucket for the load.
     pub(super) fn with_bucket(&self, bucket: String) -> Self {
         Self { bucket, ..self.clone() }
     }
@@ -174,7 +173,7 @@ impl TargetGateway {
         &self.bucket
     }
 
-    /// What its cluster's gateways have counted, where that can be seen.
+    /// Returns the summed counters of a local cluster's gateways; empty for any other target.
     pub(super) async fn counters(&self) -> Result<Counters> {
         match &self.dir {
             Some(dir) => Ok(counters::sums(&counter_sockets(dir)?).await.unwrap_or_default()),
@@ -183,7 +182,7 @@ impl TargetGateway {
     }
 }
 
-/// An address to connect to, of one to listen at.
+/// Converts a listen address into one that a client can connect to.
 fn reachable(mut address: SocketAddr) -> SocketAddr {
     if address.ip().is_unspecified() {
         address.set_ip(Ipv4Addr::LOCALHOST.into());

@@ -54,7 +54,7 @@ pub enum BenchCommand {
 }
 
 impl BenchCommand {
-    /// How many threads it is to run on: the two ends of the fabric have one core each.
+    /// Number of runtime threads for this command. Each end of the fabric benchmark uses one core.
     pub fn workers(&self, cores: usize) -> usize {
         match self {
             Self::Fabric(_) | Self::FabricPeer(_) | Self::ScaleReader(_) => 1,
@@ -71,7 +71,6 @@ impl BenchCommand {
     }
 }
 
-/// Measures.
 pub async fn run(command: BenchCommand) -> Result<()> {
     match command {
         BenchCommand::S3(arguments) => s3::run(arguments).await,

@@ -1,4 +1,4 @@
-//! `tenfour bench list`: the time of LIST with a delimiter over more and more keys under the same few common prefixes.
+//! `tenfour bench list`: times LIST with a delimiter as the number of keys under a few common prefixes grows.
 
 use super::Endpoint;
 use anyhow::{Result, bail};
@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use tenfour_client::S3;
 use tenfour_daemon::table;
 
-/// Listings timed at each number of keys; the median is shown.
+/// Number of listings timed at each key count; the median is reported.
 const REPEATS: usize = 21;
 
 /// Options of `tenfour bench list`.
@@ -26,7 +26,6 @@ pub struct ListArguments {
     concurrency: u64,
 }
 
-/// Stores the keys and times the listings.
 pub async fn run(arguments: ListArguments) -> Result<()> {
     let client = arguments.endpoint.client().await?;
     let prefixes = arguments.prefixes.max(1);
@@ -41,14 +40,14 @@ pub async fn run(arguments: ListArguments) -> Result<()> {
     Ok(())
 }
 
-/// What all keys begin with.
+/// Prefix of all keys.
 pub(super) const PREFIX: &str = "list/";
 
 fn key(number: u64, prefixes: u64) -> String {
     format!("{PREFIX}{:03}/{number:09}", number % prefixes)
 }
 
-/// Stores keys of these numbers, as empty objects.
+/// Stores keys number `from..to` as empty objects.
 pub(super) async fn store(client: &S3, from: u64, to: u64, prefixes: u64, concurrency: u64) -> Result<()> {
     let bar = ProgressBar::new(to.saturating_sub(from));
     let mut workers = tokio::task::JoinSet::new();
@@ -93,7 +92,7 @@ async fn measure(client: &S3, stored: u64, prefixes: u64) -> Result<Vec<String>>
     Ok(vec![stored.to_string(), median(&mut rolled_up), median(&mut page)])
 }
 
-/// The median of some times, as tables show it: milliseconds.
+/// Formats the median of `times` in milliseconds.
 pub(super) fn median(times: &mut [Duration]) -> String {
     times.sort_unstable();
     format!("{:.2}", times.get(times.len() / 2).map_or(0.0, Duration::as_secs_f64) * 1e3)

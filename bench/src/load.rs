@@ -1,7 +1,6 @@
-//! A closed loop: so many workers, each making one request after the other until the time is up.
+//! Closed-loop load generator: each worker sends one request after another until the time is up.
 //!
-//! Every object's content follows from its number, and every byte that comes back is compared. The load generator's own work is
-//! kept small (contents are slices of one block), but it shares the machine with the servers: rates are lower bounds.
+//! An object's content is derived from its number, and every byte read is verified. The generator does little work itself (contents are slices of one block), but it shares the machine with the servers, so rates are lower bounds.
 
 use super::cost::Cost;
 use super::processes::{CpuSeconds, Processes};
@@ -14,16 +13,15 @@ use std::time::{Duration, Instant};
 use tenfour_client::{Pattern, S3};
 use tenfour_report::units::ByteSize;
 
-/// Most keys that one measurement spreads its PUTs over: later ones replace earlier ones.
+/// Maximum number of keys in one measurement. Further PUTs overwrite earlier objects.
 const KEYS_MAX: u64 = 4096;
-/// Bytes that the keys of one measurement hold at most together.
+/// Maximum total size of the objects of one measurement.
 const STORED_BYTES_MAX: u64 = 4 << 30;
-/// A worker that fails more often gives up.
+/// A worker stops after this many failures.
 const FAILURES_MAX: u64 = 100;
-/// Larger bodies are made as they are sent.
+/// Larger bodies are generated while they are sent.
 const BUFFERED_BODY_BYTES_MAX: u64 = 64 << 10;
 
-/// What is loaded with.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Operation {
     Put,
@@ -39,15 +37,14 @@ impl Operation {
     }
 }
 
-/// How a worker reaches the store.
+/// The client through which a worker accesses the store.
 pub(super) trait LoadClient: Send + 'static {
-    /// Has an object's bytes where a PUT takes them from; not timed. Without it they are made as they are sent.
+    /// Writes the object's content into the buffer that the next PUT sends; not timed. By default, content is generated during the PUT.
     fn prepare(&mut self, _content: Pattern) -> impl Future<Output = Result<()>> + Send {
         std::future::ready(Ok(()))
     }
-    /// Stores an object.
     fn put(&mut self, key: &str, content: Pattern) -> impl Future<Output = Result<()>> + Send;
-    /// Reads one and compares every byte.
+    /// Reads an object and verifies every byte.
     fn get(&mut self, key: &str, content: Pattern) -> impl Future<Output = Result<()>> + Send;
 }
 
@@ -66,16 +63,16 @@ impl LoadClient for S3 {
     }
 }
 
-/// The objects of one load: stored first, then read. Clones are the same.
+/// The objects that one load stores and then reads. Clones share their counters.
 #[derive(Clone)]
 pub(super) struct ObjectSet {
     prefix: String,
     size: u64,
     keys: u64,
-    /// Counted apart: PUTs leave no key out, also where they take turns with GETs.
+    /// Counted separately from GETs, so that PUTs skip no key when the two are interleaved.
     puts: Arc<AtomicU64>,
     gets: Arc<AtomicU64>,
-    /// How many are there.
+    /// Number of objects stored so far.
     stored: Arc<AtomicU64>,
 }
 
@@ -92,12 +89,12 @@ impl ObjectSet {
         }
     }
 
-    /// The same, of no more bytes together than so many, or of one object.
+    /// Limits the objects' total size to `bytes`, keeping at least one object.
     pub(super) fn limited_to(self, bytes: ByteSize) -> Self {
         Self { keys: (bytes.0 / self.size.max(1)).clamp(1, self.keys), ..self }
     }
 
-    /// How long it took.
+    /// Sends one request and returns its latency.
     async fn timed_request<W: LoadClient>(&self, client: &mut W, operation: Operation) -> Result<Duration> {
         match operation {
             Operation::Put => {
@@ -125,15 +122,15 @@ impl ObjectSet {
     }
 }
 
-/// What a load came to.
+/// Results of a load run.
 pub(super) struct Measurement {
     pub(super) seconds: f64,
     pub(super) latency_ns: Histogram<u64>,
     pub(super) failures: u64,
     pub(super) first_failure: Option<String>,
-    /// Of the servers.
+    /// CPU time of the servers.
     pub(super) cpu: CpuSeconds,
-    /// Of this process, which makes the load.
+    /// CPU time of this process, which generates the load.
     pub(super) client_cpu_seconds: f64,
 }
 
@@ -149,7 +146,6 @@ impl Measurement {
         })
     }
 
-    /// The two as one.
     pub(super) fn merge(&mut self, other: Self) -> Result<()> {
         self.seconds += other.seconds;
         self.latency_ns.add(other.latency_ns)?;
@@ -172,13 +168,13 @@ impl Measurement {
         self.latency_ns.value_at_quantile(quantile) as f64 / 1e3
     }
 
-    /// Of all servers.
+    /// Total CPU time of all servers.
     pub(super) fn cpu_seconds(&self) -> f64 {
         self.cpu.values().sum()
     }
 }
 
-/// Runs one worker for each way, which come back.
+/// Runs one worker per client, and returns the results and the clients.
 pub(super) async fn run<W: LoadClient>(
     operation: Operation,
     objects: &ObjectSet,

@@ -1,4 +1,4 @@
-//! CPU time and memory of server processes, read from /proc, so that any server on this machine can be measured alike.
+//! Reads the CPU time and memory of server processes from /proc, so that any local server can be measured in the same way.
 
 use anyhow::{Context, Result, bail};
 use std::collections::{BTreeMap, BTreeSet};
@@ -8,16 +8,16 @@ use std::path::Path;
 #[derive(Clone, Debug, Default)]
 pub struct Processes(Vec<(String, u32)>);
 
-/// The role of gateways among the processes of a cluster.
+/// Role of a cluster's gateway processes.
 pub const GATEWAY_ROLE: &str = "gateway";
-/// The role of processes that were named by their ids.
+/// Role of processes that were given by pid.
 pub const SERVER_ROLE: &str = "server";
 
 /// CPU seconds by role.
 pub type CpuSeconds = BTreeMap<String, f64>;
 
 impl Processes {
-    /// These ids, in one role; their threads count, their children do not.
+    /// Measures the given processes as one role. Their threads are included, their children are not.
     pub fn from_pids(pids: &[u32]) -> Result<Self> {
         for pid in pids {
             cpu_seconds(*pid)?;
@@ -25,7 +25,7 @@ impl Processes {
         Ok(Self(pids.iter().map(|pid| (SERVER_ROLE.to_owned(), *pid)).collect()))
     }
 
-    /// The processes of the cluster in a folder: those that were started with a configuration file below it.
+    /// Finds the processes of the cluster in `dir`: those started with a configuration file under it.
     pub fn from_cluster(dir: &Path) -> Result<Self> {
         let dir = dir.canonicalize().with_context(|| format!("no cluster in {}", dir.display()))?;
         let mut found = Vec::new();
@@ -51,17 +51,16 @@ impl Processes {
         Ok(Self(found))
     }
 
-    /// Whether there are none.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// The roles that there are.
+    /// Returns the distinct roles, sorted.
     pub fn roles(&self) -> Vec<String> {
         self.0.iter().map(|(role, _)| role.clone()).collect::<BTreeSet<_>>().into_iter().collect()
     }
 
-    /// CPU time used so far. One that has ended is an error: what it used would be missing from the difference of two sums.
+    /// Returns the CPU time used so far. Fails if a process has exited, since its time would be missing from the difference between two readings.
     pub fn cpu(&self) -> Result<CpuSeconds> {
         let mut sums = CpuSeconds::new();
         for (role, pid) in &self.0 {
@@ -72,7 +71,7 @@ impl Processes {
         Ok(sums)
     }
 
-    /// The largest resident memory that any process of each role ever had, MiB.
+    /// Returns the highest peak resident memory of any process of each role, in MiB.
     pub fn peak_mib(&self) -> BTreeMap<String, u64> {
         let mut peaks = BTreeMap::new();
         for (role, pid) in &self.0 {
@@ -83,7 +82,7 @@ impl Processes {
     }
 }
 
-/// User and system time of a process with all its threads, seconds (proc(5): fields 14 and 15 of stat, in ticks of 10 ms).
+/// Returns the user and system time of a process and all its threads, in seconds (proc(5): fields 14 and 15 of stat, in ticks of 10 ms).
 pub(super) fn cpu_seconds(pid: u32) -> Result<f64> {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat"))
         .with_context(|| format!("process {pid} not found"))?;
@@ -97,7 +96,7 @@ pub(super) fn cpu_seconds(pid: u32) -> Result<f64> {
     Ok(ticks as f64 / rustix::param::clock_ticks_per_second() as f64)
 }
 
-/// The largest resident memory that a process ever had.
+/// Returns the peak resident memory of a process.
 pub(super) fn peak_kib(pid: u32) -> Option<u64> {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
     let line = status.lines().find(|line| line.starts_with("VmHWM:"))?;

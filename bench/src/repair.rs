@@ -1,9 +1,6 @@
-//! `tenfour bench repair`: a whole cluster of its own, one node of which loses its disk, and what it costs until everything is there again.
+//! `tenfour bench repair`: starts a temporary cluster, fails one node's disk, and measures the repair.
 //!
-//! The lost disk is the folder of one node, taken away while it runs; nobody tells the cluster. What is measured is what an operator waits
-//! for: the time from the loss to the last stripe at full width, and in it the repair itself. CPU is that of all processes of the cluster,
-//! whatever else they do meanwhile; nothing else is asked of them. At the end the nodes read every shard, and a model tells what it means for clusters of
-//! real sizes.
+//! The failure is simulated by deleting a running node's data directory, without notifying the cluster. The benchmark measures the time from the loss until every stripe is back at full width, and the part of it spent repairing. CPU time covers all processes of the cluster, which is otherwise idle. Afterwards every shard is read back, and a model extrapolates to clusters of realistic sizes.
 
 pub(super) mod model;
 
@@ -29,15 +26,13 @@ use tenfour_report::units::{ByteSize, Period};
 use tenfour_types::{NodeId, Scaled};
 use tokio::time::{Instant, sleep};
 
-/// The node that loses its disk, and the name of its process.
+/// Id and process name of the node that loses its disk.
 const VICTIM: (NodeId, &str) = (NodeId(5), "node-05");
 /// Requests in flight while objects are stored.
 const CONCURRENCY: u64 = 4;
-/// How often the cluster is looked at.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// What a node tells of its repair last arrives within this.
+/// Time allowed for a node's final repair progress report to arrive.
 const FINAL_REPORT_DELAY: Duration = Duration::from_millis(1500);
-/// A cluster that is not whole again after this will not be.
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(1800);
 
 /// Options of `tenfour bench repair`.
@@ -65,17 +60,15 @@ pub struct RepairArguments {
     size: model::ModelArguments,
 }
 
-/// What a repair took.
 struct Measurement {
-    /// From the loss to full width.
+    /// Time from the disk loss until all stripes are at full width.
     time_to_full_width: Duration,
-    /// From the map by which shards were missing to the one by which all are there.
+    /// Time from the first map with missing shards until all shards are in place.
     repair_time: Duration,
     repair: RepairProgress,
     cpu_seconds: f64,
 }
 
-/// Measures and prints.
 pub async fn run(arguments: RepairArguments) -> Result<()> {
     if arguments.size.model {
         arguments.size.print();
@@ -128,7 +121,7 @@ pub async fn run(arguments: RepairArguments) -> Result<()> {
 
 async fn measure(arguments: &RepairArguments, cluster: &LocalCluster) -> Result<Measurement> {
     store(arguments, cluster).await?;
-    // Everything else counts from a cluster that is whole.
+    // Start the measurement from a fully redundant cluster.
     wait_for_repair(cluster, 0).await?;
     let file = cluster.layout.config_file(VICTIM.1);
     let mut node: NodeFile = config::read(&file)?;
@@ -144,7 +137,7 @@ async fn measure(arguments: &RepairArguments, cluster: &LocalCluster) -> Result<
     let repairing = wait_for_repair(cluster, epoch).await?;
     let healed = lost_at.elapsed();
     let after = cpu(cluster)?;
-    // The node that lost its disk is another process since: all that one has used is this repair's.
+    // The node that lost its disk has restarted with a new pid, so all its CPU time counts towards the repair.
     let used = after.iter().map(|(pid, seconds)| {
         let earlier = before.iter().find(|(known, _)| known == pid).map_or(0.0, |(_, seconds)| *seconds);
         seconds - earlier
@@ -154,7 +147,7 @@ async fn measure(arguments: &RepairArguments, cluster: &LocalCluster) -> Result<
     let status = cluster_status(cluster.metadata()).await?;
     let mut repair =
         status.repair.get(&VICTIM.0).copied().context("the node has not reported any repair progress")?;
-    // Others compute for it.
+    // Include the reads of the helper nodes that reconstruct shards for it.
     repair.bytes_read += read_by_others(cluster).await?.saturating_sub(read_before);
     verify_shards(arguments, cluster).await?;
     Ok(Measurement { time_to_full_width: healed, repair_time: repairing, repair, cpu_seconds })
@@ -184,12 +177,12 @@ async fn store(arguments: &RepairArguments, cluster: &LocalCluster) -> Result<()
     Ok(())
 }
 
-/// Waits until every shard is where it belongs, by a map newer than `epoch`; returns for how long some were known not to be.
+/// Waits until every shard is at its home in a map newer than `epoch`. Returns how long shards were known to be missing.
 async fn wait_for_repair(cluster: &LocalCluster, epoch: u64) -> Result<Duration> {
     let deadline = Instant::now() + REPAIR_TIMEOUT.scaled();
     let mut missing_since = None;
     loop {
-        // The map alone, which travels only when it has changed: what answers cost is measured too.
+        // Poll only the map, which is sent only when it has changed: the cost of these queries is included in the measurement.
         let map = cluster.metadata().refresh_map().await?;
         let is_narrow = map.groups_at_full_width() < map.groups.len();
         let targets: Vec<_> = map.targets.keys().copied().collect();
@@ -209,7 +202,7 @@ async fn wait_for_repair(cluster: &LocalCluster, epoch: u64) -> Result<Duration>
     }
 }
 
-/// Bytes that the repair of all other nodes has read.
+/// Returns the bytes read for repair by all nodes except the victim.
 async fn read_by_others(cluster: &LocalCluster) -> Result<u64> {
     let status = cluster_status(cluster.metadata()).await?;
     let victim_bytes = status.repair.get(&VICTIM.0).map_or(0, |repair| repair.bytes_read);
@@ -221,7 +214,7 @@ fn cpu(cluster: &LocalCluster) -> Result<Vec<(u32, f64)>> {
     cluster.pids().into_iter().map(|pid| Ok((pid, cpu_seconds(pid)?))).collect()
 }
 
-/// Has the nodes read every shard: a repair that left one out was not measured.
+/// Reads every shard back, to verify that the measured repair was complete.
 async fn verify_shards(arguments: &RepairArguments, cluster: &LocalCluster) -> Result<()> {
     let gateway = internal_gateway(&cluster.layout.cluster_section(), arguments.fabric.fabric).await?;
     let rows = all_stripes(cluster.metadata()).await?;

@@ -49,11 +49,10 @@ struct Round {
     concurrency: usize,
     measured: Measurement,
     stages: Vec<StageUsage>,
-    /// GETs whose bytes the gateways had in memory.
+    /// Number of GETs served from the gateways' cache.
     cache_hits: u64,
 }
 
-/// Loads the endpoint and prints the table.
 pub async fn run(arguments: S3Arguments) -> Result<()> {
     if let Some(dir) = &arguments.data {
         cluster_section_of(dir)?.timeout_scale.set_for_process();
@@ -101,7 +100,7 @@ pub async fn run(arguments: S3Arguments) -> Result<()> {
     }
 }
 
-/// The gateways' counters, when they are wanted.
+/// Reads the gateways' counters if `--stages` is set.
 async fn counters(arguments: &S3Arguments) -> Result<Counters> {
     match arguments.data.as_deref().filter(|_| arguments.stages) {
         Some(dir) => counters::sums(&counter_sockets(dir)?)
@@ -164,7 +163,7 @@ fn print(rounds: &[Round], processes: &Processes) {
     }
 }
 
-/// What the gateways' stages took, one row for each round.
+/// Prints the cost of the gateways' stages, one row per round.
 fn print_stages(rounds: &[Round]) {
     let names: Vec<&str> =
         rounds.iter().flat_map(|round| round.stages.iter().map(|stage| stage.name)).collect();

@@ -1,8 +1,6 @@
-//! The ways to a store that `tenfour bench rdma`, `train` and `encryption` compare: a plain S3 client over HTTP, and the SDK over one transport of the
-//! fabric.
+//! The clients that `tenfour bench rdma`, `train` and `encryption` compare: a plain S3 client over HTTP, and the SDK over one transport of the fabric.
 //!
-//! Invariant: both do the same work. A PUT finds the object's bytes in memory, as a training job has them; a GET brings them into
-//! memory that the worker has, and then compares them.
+//! Invariant: both do the same work. A PUT starts with the object's data in memory, as in a training job; a GET reads into the worker's buffer, and then verifies the data.
 
 use super::gateway::TargetGateway;
 use super::load::LoadClient;
@@ -15,9 +13,9 @@ use tenfour_client::native::{
 use tenfour_client::{Pattern, S3, next_frame};
 use tenfour_rdma::Endpoint;
 
-/// What the table calls HTTP.
+/// Label of HTTP in the results tables.
 pub(super) const HTTP: &str = "http";
-/// Registered memory beside the workers' buffers: copies of small objects on their way, bytes.
+/// Registered memory in addition to the workers' buffers, for in-flight copies of small objects.
 const POOL_EXTRA_BYTES: usize = 16 << 20;
 
 /// A client over HTTP or over one transport of the fabric, shared by its workers.
@@ -38,7 +36,7 @@ impl Transport {
         Self { name: HTTP.to_owned(), client: TransportClient::Http(Box::new(bucket)) }
     }
 
-    /// Connects, with memory for so many workers and objects of so many bytes.
+    /// Connects with the SDK, registering enough memory for `workers` objects of `bytes` bytes.
     pub(super) async fn native(
         gateway: &TargetGateway,
         endpoint: &Endpoint,
@@ -49,7 +47,7 @@ impl Transport {
         config.endpoints = vec![endpoint.clone()];
         config.region = gateway.region.clone();
         config.pool_bytes = workers * bytes.next_multiple_of(4096).max(4096) + POOL_EXTRA_BYTES;
-        // No retries: failures are to be counted.
+        // Disable retries, so that failures are counted.
         config.retry.attempts_max = 1;
         config.encryption = encryption;
         let client = Client::connect(config).await?;
@@ -71,17 +69,17 @@ impl Transport {
     }
 }
 
-/// One worker, with the memory that it stores from and reads to.
+/// A worker, with its buffer for PUTs and GETs.
 pub(super) enum Worker {
     Http(HttpWorker),
     Native(NativeWorker),
 }
 
-/// An upload in parts, as far as it has come.
+/// A multipart upload in progress.
 pub(super) struct Upload {
     key: String,
     id: String,
-    /// Of the parts, from the first on.
+    /// ETags of the uploaded parts, in order.
     etags: Vec<String>,
 }
 
@@ -92,7 +90,7 @@ impl Upload {
 }
 
 impl Worker {
-    /// Reads an object of so many bytes, or so many bytes of a larger one from a position on.
+    /// Reads a whole object of `bytes` bytes or, if `from` is set, a range of that length.
     pub(super) async fn read(&mut self, key: &str, from: Option<u64>, bytes: u64) -> Result<&[u8]> {
         let read = match self {
             Self::Http(http) => http.get(key, from, bytes).await?,
@@ -114,7 +112,7 @@ impl Worker {
         Ok(Upload { key: key.to_owned(), id, etags: Vec::new() })
     }
 
-    /// Stores what is in memory as the next part.
+    /// Uploads the buffer as the next part.
     pub(super) async fn put_part(&mut self, upload: &mut Upload) -> Result<()> {
         let part = Some((upload.id.as_str(), upload.next_part()));
         let etag = match self {
@@ -169,20 +167,19 @@ impl LoadClient for Worker {
     }
 }
 
-/// Over HTTP.
 pub(super) struct HttpWorker {
     bucket: Box<S3>,
     memory: BytesMut,
 }
 
 impl HttpWorker {
-    /// Memory of exactly this length.
+    /// Resizes the buffer to exactly `bytes`, and returns it.
     fn memory(&mut self, bytes: u64) -> Result<&mut [u8]> {
         self.memory.resize(usize::try_from(bytes)?, 0);
         Ok(&mut self.memory)
     }
 
-    /// Stores what is in memory, as an object or as a part of an upload; returns its ETag.
+    /// Uploads the buffer as an object or a part, and returns the ETag.
     async fn put(&mut self, key: &str, part: Option<(&str, u32)>) -> Result<String> {
         let body = std::mem::take(&mut self.memory).freeze();
         let stored = match part {
@@ -210,7 +207,7 @@ impl HttpWorker {
     }
 }
 
-/// Over one transport of the fabric.
+/// A worker that uses the SDK over one transport of the fabric.
 pub(super) struct NativeWorker {
     client: Client,
     bucket: String,
@@ -218,14 +215,14 @@ pub(super) struct NativeWorker {
 }
 
 impl NativeWorker {
-    /// Registered memory of exactly this length.
+    /// Returns a registered buffer of exactly `bytes` bytes.
     async fn buffer(&mut self, bytes: u64) -> Result<&mut Buffer> {
         let bytes = usize::try_from(bytes)?;
         let buffer = self.lease(bytes, bytes).await?;
         Ok(self.buffer.insert(buffer))
     }
 
-    /// The memory that the worker has, if its length is between these two, or else memory of the first.
+    /// Reuses the worker's buffer if its length is in `bytes..=max_bytes`, or else leases one of `bytes` bytes.
     async fn lease(&mut self, bytes: usize, max_bytes: usize) -> Result<Buffer> {
         match self.buffer.take() {
             Some(buffer) if (bytes..=max_bytes).contains(&buffer.len()) => Ok(buffer),
@@ -236,7 +233,7 @@ impl NativeWorker {
         }
     }
 
-    /// Stores what is in memory, as an object or as a part of an upload; returns its ETag.
+    /// Uploads the buffer as an object or a part, and returns the ETag.
     async fn put(&mut self, key: &str, part: Option<(&str, u32)>) -> Result<String> {
         let body = self.buffer.take().context("no data was prepared for the PUT")?.freeze();
         let options = PutOptions::default();

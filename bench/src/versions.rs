@@ -1,4 +1,4 @@
-//! `tenfour bench versions`: what versions cost a key's GET and PUT, and the listings of a bucket whose keys have several.
+//! `tenfour bench versions`: measures the cost of versioning for GET and PUT of one key, and for listings of keys with several versions.
 
 use super::{Endpoint, list};
 use anyhow::{Result, ensure};
@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 use tenfour_client::{Body, S3};
 use tenfour_daemon::table;
 
-/// Requests of each kind that are timed; the median is shown.
+/// Number of timed requests of each kind; the median is reported.
 const REPEATS: usize = 101;
-/// Keys of a page.
+/// Keys per listing page.
 const PAGE: usize = 1000;
 
 /// Options of `tenfour bench versions`.
@@ -30,7 +30,6 @@ pub struct VersionsArguments {
     concurrency: u64,
 }
 
-/// Stores the versions and times what becomes of them.
 pub async fn run(arguments: VersionsArguments) -> Result<()> {
     let client = arguments.endpoint.client().await?;
     client.enable_versioning().await?;
@@ -62,7 +61,7 @@ pub async fn run(arguments: VersionsArguments) -> Result<()> {
     Ok(())
 }
 
-/// GET and PUT of a key that has so many versions.
+/// Times GET and PUT of a key with `versions` versions.
 async fn measure_key(client: &S3, key: &str, versions: u64) -> Result<Vec<String>> {
     for _ in 0..versions {
         client.put(key, Body::empty()).await?;

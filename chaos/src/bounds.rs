@@ -1,7 +1,6 @@
-//! `tenfour-chaos bounds`: how long the cluster may take, measured and judged: to serve again after the loss of a metadata leader, and after the
-//! loss of everything; to bring a wiped node back to full width; and how much slower reads may be while a node is dead.
+//! `tenfour-chaos bounds`: measures recovery times and checks them against limits. Covers metadata leader failover, a restart of all processes, the repair of a wiped node, and the read slowdown while a node is dead.
 //!
-//! One fault at a time, on a cluster that holds data, while clients ask without a pause. What is measured is what they see.
+//! Faults are injected one at a time into a cluster that holds data. Recovery and latency are measured as clients see them.
 
 use crate::checks::convergence;
 use crate::cluster::{BACKUP_INTERVAL, Cluster, ClusterOptions, KEYS, METAS};
@@ -20,21 +19,21 @@ use tenfour_types::MetaGroupId;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
-/// Nodes and gateways.
+/// Number of nodes and number of gateways.
 const SIZE: (u32, u16) = (14, 2);
-/// The largest object, bytes; sizes are even below it.
+/// Maximum object size. Sizes are spread evenly up to it.
 const BYTES_MAX: u64 = 8 << 20;
-/// Objects that are stored at once.
+/// Number of concurrent writers.
 const WRITERS: u64 = 4;
-/// A request of a probe that takes longer is a failure.
+/// A probe that takes longer than this counts as failed.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Keys that are probed: enough to be of every metadata group.
+/// Number of probe keys: enough to cover every metadata group.
 const PROBES: u32 = 12;
-/// How long reads are measured, each time.
+/// Duration of each read latency measurement.
 const READ_DURATION: Duration = Duration::from_secs(12);
-/// The detector has called a silent node down by then.
+/// Time for the failure detector to mark a silent node as down.
 const DETECTION_TIME: Duration = Duration::from_secs(6);
-/// How long a wait is gone on with after its bound, to tell by how much it was missed.
+/// Timeout of each wait. Longer than the bounds, so that a miss can be quantified.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// Options of `tenfour-chaos bounds`.
@@ -48,7 +47,7 @@ pub struct BoundsArguments {
     pub tenfour: Option<PathBuf>,
 }
 
-/// One bound, and what was measured.
+/// A measured value and its limit.
 struct Measurement {
     label: &'static str,
     measured: f64,
@@ -56,7 +55,7 @@ struct Measurement {
     unit: &'static str,
 }
 
-/// Measures and judges; returns how many bounds were missed.
+/// Runs all measurements, and returns the number of bounds that were missed.
 pub async fn run(arguments: BoundsArguments) -> Result<usize> {
     let dir = tempfile::tempdir()?;
     let options = ClusterOptions {
@@ -64,7 +63,7 @@ pub async fn run(arguments: BoundsArguments) -> Result<usize> {
         nodes: SIZE.0,
         gateways: SIZE.1,
         isolated: false,
-        // A read that asks no node does not notice that one is dead.
+        // Cached reads would hide the effect of a dead node.
         cache: false,
         lifecycle_day: None,
         encrypt: false,
@@ -125,7 +124,7 @@ fn key(number: u64) -> String {
     format!("bound/{number}")
 }
 
-/// Stores objects of even sizes; returns their bytes.
+/// Stores objects with evenly spread sizes, and returns their total size in bytes.
 async fn fill(clients: &[S3], objects: u64) -> Result<u64> {
     let mut writers = JoinSet::new();
     for first in 0..WRITERS {
@@ -143,7 +142,7 @@ async fn fill(clients: &[S3], objects: u64) -> Result<u64> {
     writers.join_all().await.into_iter().sum()
 }
 
-/// The latency that 99 of 100 GETs of small objects stay below, ms.
+/// Measures the p99 latency of GETs of the smaller objects.
 async fn read_p99_ms(clients: &[S3], objects: u64) -> Result<f64> {
     let end = Instant::now() + READ_DURATION;
     let mut readers = JoinSet::new();
@@ -177,7 +176,7 @@ async fn read_p99_with_dead_node(cluster: &Cluster, clients: &[S3], objects: u64
     p99
 }
 
-/// The longest time without a write that went well, s, after the leader of most groups was killed.
+/// Kills the leader of the first index group, and returns the seconds until the cluster serves again.
 async fn leader_failover_time(cluster: &Cluster, clients: &[S3]) -> Result<f64> {
     let metadata = connect(&cluster_section_of(&cluster.dir)?).await?;
     let status = metadata.status().await?;
@@ -200,7 +199,7 @@ async fn full_restart_time(cluster: &Cluster, clients: &[S3]) -> Result<f64> {
 async fn wiped_node_repair_time(cluster: &Cluster) -> Result<f64> {
     let (_, before) = (convergence::wait(cluster, WAIT_TIMEOUT, false).await?.repaired?, Instant::now());
     faults::wipe(&cluster.dir.join("node-07").join("target"))?;
-    // Not before it is noticed: until then all seems well.
+    // Wait until the loss is detected; before that, the cluster looks healthy.
     let metadata = connect(&cluster_section_of(&cluster.dir)?).await?;
     while metadata.refresh_map().await?.groups_at_full_width() == metadata.map().groups.len() {
         if before.elapsed() > WAIT_TIMEOUT {
@@ -219,7 +218,7 @@ fn kill(cluster: &Cluster, is_victim: impl Fn(&str) -> bool) -> Result<()> {
     Ok(())
 }
 
-/// How long it takes, s, until every gateway has taken writes of all metadata groups and read them back.
+/// Returns the seconds until every gateway has written and read back keys of all metadata groups.
 async fn time_until_serving(clients: &[S3]) -> Result<f64> {
     let started = Instant::now();
     let probes = clients.iter().flat_map(|client| (0..PROBES).map(move |number| (client, number)));

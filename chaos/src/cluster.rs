@@ -1,8 +1,4 @@
-//! A cluster of processes, started by `tenfour up` and found again by what `/proc` says of them.
-//!
-//! `up` starts again what dies, so that a kill needs no second step. Whatever happens here, closing its standard input ends all of it. Each
-//! process is started by a script of the harness's, which puts it into its place in the network and gives its next life what
-//! [`Cluster::set_next_env`] wants.
+//! A cluster under test, started with `tenfour up`; its processes are discovered through `/proc`.\n\n`up` restarts processes that die, so a kill needs no follow-up. Closing its standard input stops the whole cluster, however the harness exits. Each process is started by a launcher script, which enters the process's network namespace and applies the variable set by [`Cluster::set_next_env`].
 
 use crate::net::Network;
 use crate::schedule::SMALL_DISKS;
@@ -17,44 +13,40 @@ use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::{Child, ChildStdout, Command};
 use tokio::time::timeout;
 
-/// How long a start may take.
 const START_TIMEOUT: Duration = Duration::from_secs(90);
-/// How long an orderly stop may: gateways, nodes and metadata replicas are given 30 s each, one kind after the other.
+/// Timeout for a graceful shutdown: gateways, nodes and metadata replicas get 30 s each, one role after the other.
 const STOP_TIMEOUT: Duration = Duration::from_secs(120);
-/// The root user's keys.
+/// Access key and secret key of the root user.
 pub const KEYS: (&str, &str) = ("chaos-harness", "chaos-harness-secret");
-/// The kinds of processes, as they are called on the command line.
+/// Process roles, as named on the command line.
 const ROLES: [&str; 3] = ["meta", "node", "gateway"];
-/// What the small disks hold, bytes: in memory, as far as it is used.
+/// Capacity of each small disk. These are tmpfs mounts, so only the used part takes memory.
 pub const SMALL_DISK_BYTES: u64 = 4 << 30;
-/// The newest backup keeps what was replaced since: at rest, nothing is held back for longer.
+/// The latest backup pins data that was replaced after it was taken, so an idle cluster retains garbage for at most this long.
 pub const BACKUP_INTERVAL: &str = "20s";
-/// Metadata replicas that `tenfour up` starts.
+/// Number of metadata replicas that `tenfour up` starts.
 pub const METAS: u32 = 3;
 
-/// What to start.
 #[derive(Clone, Debug)]
 pub struct ClusterOptions {
-    /// The binary.
+    /// Path of the `tenfour` binary.
     pub program: PathBuf,
-    /// Node processes.
     pub nodes: u32,
-    /// Gateway processes.
     pub gateways: u16,
-    /// Whether processes can be cut off from each other, and some have small disks; for that the harness has to be in its own namespaces.
+    /// Enables network partitions, and gives some nodes small disks. Requires the harness to run in its own namespaces.
     pub isolated: bool,
-    /// Whether gateways keep in memory what is read often.
+    /// Enables the gateways' read cache.
     pub cache: bool,
-    /// How long a day of lifecycle rules is, if it is not a day.
+    /// Overrides the length of a day for lifecycle rules.
     pub lifecycle_day: Option<Duration>,
     /// Whether gateways encrypt all objects.
     pub encrypt: bool,
-    /// How old the newest backup of the metadata may get.
+    /// Interval between metadata backups.
     pub backup_interval: &'static str,
 }
 
 impl ClusterOptions {
-    /// The names of all processes.
+    /// Returns the names of all processes.
     pub fn names(&self) -> Vec<String> {
         let metas = (1..=METAS).map(|number| format!("meta-{number}"));
         let nodes = (1..=self.nodes).map(|number| format!("node-{number:02}"));
@@ -62,28 +54,28 @@ impl ClusterOptions {
     }
 }
 
-/// A cluster that runs.
+/// A running cluster.
 pub struct Cluster {
-    /// Where its data and logs are.
+    /// Directory that holds the cluster's data and logs.
     pub dir: PathBuf,
-    /// S3 over HTTP, one a gateway.
+    /// S3 HTTP endpoints, one per gateway.
     pub http: Vec<String>,
-    /// S3 over RDMA, one a gateway: the first by TCP, the next by shared memory, and so on in turn.
+    /// S3 RDMA endpoints, one per gateway, alternating between TCP and shared memory.
     pub rdma: Vec<String>,
-    /// The names of all its processes.
+    /// Names of all processes.
     pub names: Vec<String>,
-    /// Where they can be cut off from each other, if they can.
+    /// The network used to inject partitions; `None` unless the cluster is isolated.
     pub network: Option<Network>,
-    /// What the next life of a process is given: a file each, in the shell's language.
+    /// Holds one shell script per process, which the launcher sources at that process's next start.
     next_start_dir: PathBuf,
     log: PathBuf,
     child: Child,
-    /// Kept open: the cluster goes on writing.
+    /// Kept open because `tenfour up` continues to write to it.
     _stdout: BufReader<ChildStdout>,
 }
 
 impl Cluster {
-    /// Starts one in `dir`, which is created, and waits until it serves. The same folder again is the same cluster.
+    /// Starts a cluster in `dir`, creating it if needed, and waits until it is serving. Reusing a directory restarts the same cluster.
     pub async fn start(dir: &Path, options: &ClusterOptions) -> Result<Self> {
         std::fs::create_dir_all(dir).with_context(|| format!("failed to create {}", dir.display()))?;
         let dir = dir.canonicalize()?;
@@ -113,7 +105,7 @@ impl Cluster {
         let bind_address = if network.is_some() { "0.0.0.0" } else { "127.0.0.1" };
         command.args(["--s3", &format!("{bind_address}:{s3}"), "--rdma", &format!("{bind_address}:{rdma}")]);
         if let Some(network) = &network {
-            // What goes by shared memory is in no network.
+            // Use TCP, because shared-memory traffic would bypass network partitions.
             command.args(["--fabric", "tcp", "--node-addresses", &network.addresses("node")]);
             command.args(["--metadata-addresses", &network.addresses("meta")]);
         }
@@ -156,7 +148,7 @@ impl Cluster {
         Ok(Self { dir: data, http, rdma, names, network, next_start_dir: next, log, child, _stdout: stdout })
     }
 
-    /// The processes that run, by name.
+    /// Returns the pids of the running processes, by name.
     pub fn pids(&self) -> BTreeMap<String, i32> {
         let entries = std::fs::read_dir("/proc").into_iter().flatten().flatten();
         entries
@@ -172,22 +164,22 @@ impl Cluster {
             .collect()
     }
 
-    /// Gives the next life of a process a variable in its environment; the one after it has none.
+    /// Sets an environment variable for the next start of a process only.
     pub fn set_next_env(&self, process: &str, variable: &str, value: &str) -> Result<()> {
         Ok(std::fs::write(self.next_start_dir.join(process), format!("export {variable}='{value}'\n"))?)
     }
 
-    /// Keeps a process from coming back after its end, until it is released.
+    /// Prevents a process from restarting after it exits, until it is released.
     pub fn hold(&self, process: &str) -> Result<()> {
         Ok(std::fs::write(self.next_start_dir.join(format!("{process}.hold")), "")?)
     }
 
-    /// Lets a process come back.
+    /// Allows a held process to restart.
     pub fn release(&self, process: &str) -> Result<()> {
         Ok(std::fs::remove_file(self.next_start_dir.join(format!("{process}.hold")))?)
     }
 
-    /// What ended that its supervisor noticed, and what it had to kill: the lines that it logged.
+    /// Returns the supervisor's log lines about processes that exited or had to be killed.
     pub fn exit_log_lines(&self) -> Vec<String> {
         let log = std::fs::read_to_string(&self.log).unwrap_or_default();
         let is_exit = |line: &&str| {
@@ -196,7 +188,7 @@ impl Cluster {
         log.lines().filter(is_exit).map(str::to_owned).collect()
     }
 
-    /// The log of each process, by name.
+    /// Returns the log of each process, by name.
     pub fn logs(&self) -> BTreeMap<String, String> {
         let entries = std::fs::read_dir(self.dir.join("logs")).into_iter().flatten().flatten();
         let name = |path: &Path| path.file_stem().map(|name| name.to_string_lossy().into_owned());
@@ -204,7 +196,7 @@ impl Cluster {
         entries.filter_map(|entry| read(entry.path())).collect()
     }
 
-    /// Stops all of it in order; what does not end in time is killed.
+    /// Stops the cluster gracefully, and kills it on timeout.
     pub async fn stop(&mut self) -> Result<()> {
         drop(self.child.stdin.take());
         if timeout(STOP_TIMEOUT, self.child.wait()).await.is_err() {
@@ -215,7 +207,7 @@ impl Cluster {
     }
 }
 
-/// Writes the script that starts each process: called with its name and its command line.
+/// Writes the launcher script, which is invoked with a process's name and command line.
 fn write_launcher(dir: &Path, next: &Path, options: &ClusterOptions) -> Result<PathBuf> {
     let path = dir.join("launcher");
     let next = next.display();
@@ -239,7 +231,7 @@ fn write_launcher(dir: &Path, next: &Path, options: &ClusterOptions) -> Result<P
     Ok(path)
 }
 
-/// Reads what `up` prints when it serves: the places where it does. Nothing when it ended before.
+/// Parses the endpoints that `up` prints once it is serving. Returns `None` if it exits first.
 async fn read_endpoints(stdout: &mut BufReader<ChildStdout>) -> Option<Vec<String>> {
     let mut endpoints = Vec::new();
     let mut lines = stdout.lines();
@@ -254,7 +246,7 @@ async fn read_endpoints(stdout: &mut BufReader<ChildStdout>) -> Option<Vec<Strin
     None
 }
 
-/// The first of so many free ports in a row.
+/// Returns the first of `count` consecutive free ports.
 fn free_ports(count: u16) -> Result<u16> {
     let is_free =
         |first: &u16| (0..count).all(|offset| TcpListener::bind(("127.0.0.1", first + offset)).is_ok());

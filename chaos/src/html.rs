@@ -1,4 +1,4 @@
-//! A run as one HTML page that needs nothing else: a timeline of faults, latency and errors, and the same figures as in the terminal.
+//! Renders a run as a self-contained HTML page: a timeline of faults, latency and errors, followed by the text report.
 
 use crate::load::history::Record;
 use crate::report::RunReport;
@@ -9,12 +9,11 @@ const LEFT: f64 = 110.0;
 const PLOT_TOP: f64 = 20.0;
 const PLOT_HEIGHT: f64 = 260.0;
 const LANE_HEIGHT: f64 = 14.0;
-/// Below and above these, latencies are drawn at the edge, ms.
+/// Range of the latency axis; values outside it are drawn at the edge.
 const LATENCIES_MS: (f64, f64) = (1.0, 30_000.0);
 const STYLE: &str = "body{font:14px system-ui,sans-serif;margin:2em;color:#222;background:#fff}svg text{font:11px system-ui,sans-serif;fill:#444}\
 pre{background:#f5f5f5;padding:1em;overflow-x:auto}.key span{margin-right:1.5em}.good{color:#17692f}.bad{color:#b00020}";
 
-/// The page.
 pub fn page(run: &RunReport) -> String {
     let verdict = match run.violations.len() {
         0 => "<p class=\"good\">No invariant was violated.</p>".to_owned(),
@@ -88,7 +87,7 @@ fn timeline(run: &RunReport) -> String {
     svg
 }
 
-/// Where a latency stands in the plot: logarithmic.
+/// Maps a latency to its y coordinate on the logarithmic axis.
 fn y(micros: u64) -> f64 {
     let (min, max) = LATENCIES_MS;
     let ms = (micros as f64 / 1000.0).clamp(min, max);

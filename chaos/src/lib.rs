@@ -1,9 +1,6 @@
-//! The process harness: a real cluster under load and faults, and the checkers that say whether the store kept its word.
+//! The process harness: runs a real cluster under load and faults, and checks that the store upheld its guarantees.
 //!
-//! [`run`] plays one run from a seed: [`cluster`] starts the processes, [`load::workload`] writes a [`load::history`] of what its clients saw while
-//! [`schedule`] says what is broken when and [`faults`] does it, also in a [`net`]work of its own; afterwards [`checks::register`] and [`checks::listing`] judge the history,
-//! [`checks::convergence`] and [`checks::disks`] the stripes, [`checks::replicas`] metadata, [`resources`] the processes, and [`report`] and [`html`] tell people. The checkers of the history know nothing
-//! of the store but what S3 promises; [`checks::disks`] knows its formats and none of its code that reads them in service.
+//! [`run`] executes one run from a seed. [`cluster`] starts the processes, and [`load::workload`] records a [`load::history`] of what its clients observed. Meanwhile [`faults`] injects the faults that [`schedule`] has planned, using [`net`] for partitions. Afterwards [`checks::register`] and [`checks::listing`] check the history, [`checks::convergence`] and [`checks::disks`] the stripes, [`checks::replicas`] the metadata, and [`resources`] the processes; [`report`] and [`html`] present the results. The history checkers assume only S3 semantics; [`checks::disks`] knows the on-disk formats, but does not use the production code that reads them.
 
 pub mod bounds;
 pub mod checks;

@@ -1,6 +1,6 @@
-//! `tenfour-chaos`: a cluster under load and faults, judged.
+//! `tenfour-chaos`: runs a cluster under load and faults, and checks its invariants.
 
-// A run is one future, with those of all its clients within.
+// A run is a single future that contains the futures of all its clients.
 #![recursion_limit = "256"]
 
 use anyhow::Result;
@@ -38,7 +38,7 @@ enum Command {
 
 fn main() -> ExitCode {
     let command = Arguments::parse().command;
-    // Before there are threads, which would stay where they are.
+    // Enter the namespaces before any threads exist, since they would stay in the old ones.
     let namespace_error = match &command {
         Command::Run(run) if run.kinds().is_ok_and(|kinds| kinds.iter().any(|kind| kind.needs_root())) => {
             net::enter_namespaces().err()
@@ -58,7 +58,7 @@ fn main() -> ExitCode {
     }
 }
 
-/// Does it; returns how many promises were broken.
+/// Runs the command, and returns the number of invariant violations.
 async fn execute(command: Command, no_network: Option<anyhow::Error>) -> Result<usize> {
     match command {
         Command::Run(arguments) => run::run(arguments, no_network).await,

@@ -1,11 +1,8 @@
-//! A network of the run's own, in which processes can be cut off from each other.
+//! A private network for the run, in which processes can be partitioned from each other.
 //!
-//! The harness starts itself again in a network and a mount namespace of its own, so that nothing of it outlasts it, however it ends. Every
-//! process of the cluster gets a network namespace, joined to the harness's by a pair of virtual Ethernet devices. The harness's
-//! namespace is the router between them: a rule there makes it drop, silently, what one process sends to another. So a cut has a
-//! direction, and the clients, which are in the router itself, still reach everybody.
+//! The harness re-executes itself in new network and mount namespaces, so that nothing is left behind however it exits. Each cluster process gets its own network namespace, connected to the harness's by a veth pair. The harness's namespace routes between them, and a routing rule there silently drops traffic from one process to another. Partitions are therefore directional, and the clients, which run in the router's namespace, can still reach every process.
 //!
-//! It needs root, `ip` (iproute2), `unshare` and `nsenter` (util-linux). Without them the faults that need it are left out.
+//! Requires root, `ip` (iproute2), `unshare` and `nsenter` (util-linux). Without them, the faults that need this network are skipped.
 
 use anyhow::{Context, Result, bail};
 use std::fmt::Write as _;
@@ -14,17 +11,17 @@ use std::net::Ipv4Addr;
 use std::os::unix::process::CommandExt;
 use std::process::{Command, Stdio};
 
-/// Says to the harness that it is in its own namespaces.
+/// Set in the environment once the harness runs in its own namespaces.
 const INSIDE_ENV: &str = "TENFOUR_CHAOS_INSIDE";
-/// What the namespaces are made with.
+/// Arguments to `unshare`.
 const UNSHARE: [&str; 4] = ["--net", "--mount", "--propagation", "private"];
-/// The router, as processes see it.
+/// Address of the router, as seen by the cluster's processes.
 const ROUTER: Ipv4Addr = Ipv4Addr::new(10, 44, 0, 1);
 
-/// Starts this program again in namespaces of its own. Returns only when it is there already, or why it cannot be.
+/// Re-executes this program in new namespaces. Returns only if it is already inside them, or on failure.
 pub fn enter_namespaces() -> Result<()> {
     if std::env::var_os(INSIDE_ENV).is_some() {
-        // A cluster without a network of its own speaks to itself over this.
+        // A cluster without network isolation communicates over loopback.
         return run("ip", &["link", "set", "lo", "up"], "");
     }
     if !rustix::process::geteuid().is_root() {
@@ -45,12 +42,11 @@ pub fn enter_namespaces() -> Result<()> {
     Err(error).context("failed to run unshare")
 }
 
-/// The network of a cluster.
 pub struct Network {
     hosts: Vec<(String, Ipv4Addr)>,
 }
 
-/// A cut that lasts until it is mended.
+/// A network partition, which lasts until it is healed.
 #[derive(Clone, Copy, Debug)]
 pub struct Partition {
     preference: u32,
@@ -58,7 +54,7 @@ pub struct Partition {
 }
 
 impl Network {
-    /// Makes one for processes of these names; the harness has to be in its own namespaces.
+    /// Creates a network for the named processes. The harness must be running in its own namespaces.
     pub fn create(names: &[String]) -> Result<Self> {
         if std::env::var_os(INSIDE_ENV).is_none() {
             bail!("the harness is not running in its own network namespace");
@@ -84,18 +80,18 @@ impl Network {
         Ok(Self { hosts })
     }
 
-    /// Where a process is.
+    /// Returns the address of a process.
     pub fn address(&self, name: &str) -> Option<Ipv4Addr> {
         self.hosts.iter().find(|(host, _)| host == name).map(|(_, address)| *address)
     }
 
-    /// The addresses of all processes of a role, in order, as a list on a command line.
+    /// Returns the addresses of all processes with this role, in order and separated by commas.
     pub fn addresses(&self, role: &str) -> String {
         let of_role = self.hosts.iter().filter(|(name, _)| name.starts_with(role));
         of_role.map(|(_, address)| address.to_string()).collect::<Vec<_>>().join(",")
     }
 
-    /// Drops from now on what the first of each pair sends to the second. `number` tells cuts apart that hold at the same time.
+    /// Starts dropping traffic from the first process of each pair to the second. `number` distinguishes concurrent partitions.
     pub fn cut(&self, number: u16, pairs: &[(&str, &str)]) -> Result<Partition> {
         let cut = Partition { preference: 1000 + u32::from(number), rules: pairs.len() };
         let mut rules = String::new();
@@ -107,13 +103,13 @@ impl Network {
         Ok(cut)
     }
 
-    /// Ends a cut.
+    /// Ends a partition.
     pub fn heal(&self, cut: Partition) -> Result<()> {
         run("ip", &["-batch", "-"], &format!("rule del pref {}\n", cut.preference).repeat(cut.rules))
     }
 }
 
-/// Runs a program with this on its standard input.
+/// Runs a program with `input` on its standard input.
 fn run(program: &str, arguments: &[&str], input: &str) -> Result<()> {
     let mut child = Command::new(program)
         .args(arguments)

@@ -1,4 +1,4 @@
-//! A run in figures, for a terminal.
+//! Statistics of a run, and their text report.
 
 use crate::checks::Violation;
 use crate::checks::disks::DiskReport;
@@ -10,51 +10,47 @@ use std::collections::BTreeMap;
 use std::fmt::Write;
 use std::time::Duration;
 
-/// Everything that is known of a run.
+/// All results of a run.
 pub struct RunReport {
-    /// What it was made from.
     pub seed: u64,
-    /// How long the load ran.
+    /// Duration of the load.
     pub load: Duration,
-    /// What the clients saw.
     pub history: Vec<Record>,
-    /// What was done to the cluster.
     pub faults: Vec<InjectedFault>,
-    /// After the last fault, until every process ran again and every key was read.
+    /// Time from the last fault until all processes were running and every key was readable.
     pub recovery_time: Option<Duration>,
-    /// After the last fault, until every stripe was known to have 14 whole shards.
+    /// Time from the last fault until every stripe was known to have 14 intact shards.
     pub repair_time: Option<Duration>,
-    /// Keys that were read at the end, through every endpoint.
+    /// Number of keys read at the end, through every endpoint.
     pub verified: usize,
     /// Samples of the health model during the load.
     pub samples: Vec<Sample>,
-    /// The processes that were stopped at the end because the health model allowed it.
+    /// Processes stopped in the final drill, because the health model claimed that their loss was tolerable.
     pub drilled: Vec<String>,
-    /// What the processes used at the end.
+    /// Resource usage of each process at the end.
     pub usage: BTreeMap<String, Usage>,
-    /// Requests of intruders that were refused.
+    /// Number of intruder requests that were rejected.
     pub rejected: usize,
-    /// Bodies that were broken off.
+    /// Number of uploads aborted in mid-body.
     pub aborted: usize,
-    /// Terms of the metadata groups that had a leader.
+    /// Number of Raft terms with a leader, over all metadata groups.
     pub terms: usize,
-    /// What was on the disks after the end.
+    /// Result of the disk check after shutdown.
     pub disks: DiskReport,
-    /// What was not kept.
     pub violations: Vec<Violation>,
 }
 
-/// Operations of one kind.
+/// Statistics for one type of operation.
 #[derive(Default)]
 pub struct OperationStats {
-    /// How many, by outcome.
+    /// Count per outcome.
     pub outcomes: BTreeMap<&'static str, usize>,
-    /// Latencies of those that went well, µs, ascending.
+    /// Latencies of successful operations in µs, sorted.
     pub latencies: Vec<u64>,
 }
 
 impl OperationStats {
-    /// The latency that this share of them stayed below, ms.
+    /// Returns the latency at the given quantile.
     pub fn quantile_ms(&self, quantile: f64) -> f64 {
         let last = self.latencies.len().saturating_sub(1);
         let at = (last as f64 * quantile).round() as usize;
@@ -63,7 +59,7 @@ impl OperationStats {
 }
 
 impl RunReport {
-    /// Operations by kind.
+    /// Returns the statistics for each type of operation.
     pub fn operation_stats(&self) -> BTreeMap<&'static str, OperationStats> {
         let mut lines: BTreeMap<&'static str, OperationStats> = BTreeMap::new();
         for record in &self.history {
@@ -79,7 +75,7 @@ impl RunReport {
         lines
     }
 
-    /// Faults by kind: done, and not done because the victim was not there.
+    /// Returns the number of injected and of skipped faults, by kind.
     pub fn faults_by_kind(&self) -> BTreeMap<&'static str, (usize, usize)> {
         let mut kinds: BTreeMap<&'static str, (usize, usize)> = BTreeMap::new();
         for fault in &self.faults {
@@ -89,7 +85,7 @@ impl RunReport {
         kinds
     }
 
-    /// The longest time between two operations that went well, ms.
+    /// Returns the longest gap between two successful operations.
     pub fn longest_outage_ms(&self) -> f64 {
         let mut ends: Vec<u64> = self
             .history
@@ -102,7 +98,7 @@ impl RunReport {
         longest.unwrap_or(0) as f64 / 1000.0
     }
 
-    /// The report.
+    /// Renders the report as text.
     pub fn text(&self) -> String {
         let mut out = String::new();
         let _ = writeln!(

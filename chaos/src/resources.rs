@@ -1,4 +1,4 @@
-//! What the processes use, and how they ended: `/proc` and their logs.
+//! Checks the resource usage and exits of the cluster's processes, using `/proc` and their logs.
 
 use crate::checks::Violation;
 use crate::cluster::Cluster;
@@ -9,26 +9,25 @@ use std::collections::BTreeMap;
 use std::fs::DirEntry;
 use tenfour_types::native::login::day_number;
 
-/// Growth of the descriptors of a process that lived through the run, at most.
+/// Maximum growth in file descriptors of a process that ran for the whole run.
 const DESCRIPTOR_GROWTH_MAX: u64 = 200;
-/// Memory of a process, KiB, at most: its pools, and as much again.
+/// Maximum resident memory of a process: twice the size of its pools.
 const MEMORY_KIB_MAX: u64 = 1 << 20;
 
-/// A process whose folder was taken away notices it, and ends, within this, µs.
+/// Time within which a process must notice that its directory was removed, and exit.
 const WIPE_EXIT_TIMEOUT_US: u64 = 60_000_000;
 
-/// What one process uses.
+/// Resource usage of one process.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub struct Usage {
-    /// Its process id.
     pub pid: i32,
-    /// Resident memory, KiB.
+    /// Resident memory.
     pub memory_kib: u64,
-    /// Open descriptors, but for the metadata's table files, of which each group keeps up to 900 open.
+    /// Open file descriptors, excluding metadata table files, of which each group keeps up to 900 open.
     pub descriptors: u64,
 }
 
-/// What each process uses now, by name.
+/// Returns the current usage of each process, by name.
 pub fn usage(cluster: &Cluster) -> BTreeMap<String, Usage> {
     cluster.pids().into_iter().filter_map(|(name, pid)| Some((name, usage_of(pid)?))).collect()
 }
@@ -44,7 +43,7 @@ fn usage_of(pid: i32) -> Option<Usage> {
     Some(Usage { pid, memory_kib, descriptors })
 }
 
-/// The most memory that a process ever had, KiB.
+/// Returns the peak resident memory of a process.
 pub fn peak_kib(pid: i32) -> Option<u64> {
     memory(pid, "VmHWM:")
 }
@@ -55,7 +54,7 @@ fn memory(pid: i32, field: &str) -> Option<u64> {
     line.split_whitespace().next()?.parse().ok()
 }
 
-/// Who uses too much.
+/// Reports processes that use too much memory or leak file descriptors.
 pub fn check_usage(before: &BTreeMap<String, Usage>, after: &BTreeMap<String, Usage>) -> Vec<Violation> {
     let mut violations = Vec::new();
     for (name, now) in after {
@@ -72,7 +71,7 @@ pub fn check_usage(before: &BTreeMap<String, Usage>, after: &BTreeMap<String, Us
     violations
 }
 
-/// Ends that no fault explains, and panics, until the last process was gone. The times of the faults are counted from `zero`, µs since 1970.
+/// Reports panics, and exits that no fault explains, including those during shutdown. Fault times are relative to `start_us`, in µs since the Unix epoch.
 pub fn check_exits(cluster: &Cluster, faults: &[InjectedFault], start_us: u64) -> Vec<Violation> {
     let mut violations: Vec<Violation> = unexplained_exits(&cluster.exit_log_lines(), faults, start_us)
         .into_iter()
@@ -85,7 +84,7 @@ pub fn check_exits(cluster: &Cluster, faults: &[InjectedFault], start_us: u64) -
     violations
 }
 
-/// Ends of processes that no fault explains.
+/// Returns the process exits that no fault explains.
 fn unexplained_exits(lines: &[String], faults: &[InjectedFault], start_us: u64) -> Vec<String> {
     let fault =
         |kinds: &'static [Kind]| faults.iter().filter(|fault| fault.happened && kinds.contains(&fault.kind));
@@ -103,7 +102,7 @@ fn unexplained_exits(lines: &[String], faults: &[InjectedFault], start_us: u64) 
     let is_explained = |line: &String| {
         let at_crash_point = line.contains("TENFOUR_STOP_AT")
             && fault(&[Kind::StopGateway]).any(|fault| is_about(line, fault));
-        // Without its folder a server ends, and takes a new one's place when it starts again.
+        // A server exits when its directory is removed, and restarts as a new one.
         let is_soon_after = |fault: &InjectedFault| {
             let after = logged_at(line).and_then(|at| at.checked_sub(start_us + fault.at));
             after.is_some_and(|after| after < WIPE_EXIT_TIMEOUT_US)
@@ -122,7 +121,7 @@ fn unexplained_exits(lines: &[String], faults: &[InjectedFault], start_us: u64) 
     found
 }
 
-/// When a line was logged, µs since 1970: it begins with that, as `2026-12-20T08:15:30.123456Z`.
+/// Parses a log line's leading timestamp (`2026-12-20T08:15:30.123456Z`) into µs since the Unix epoch.
 fn logged_at(line: &str) -> Option<u64> {
     let (date, time) = line.split_once('Z')?.0.split_once('T')?;
     let (time, micros) = time.split_once('.')?;

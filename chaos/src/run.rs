@@ -1,4 +1,4 @@
-//! One run: a cluster, its load, its faults, the reads at the end, the judgement.
+//! Executes one run: starts a cluster, applies load and faults, reads everything back, and checks the invariants.
 
 use crate::checks;
 use crate::checks::Violation;
@@ -34,11 +34,11 @@ use tenfour_daemon::connect::cluster_section_of;
 use tokio::task::{JoinSet, LocalSet};
 use tokio::time::{Instant, sleep};
 
-/// Load before the first and after the last fault.
+/// Duration of the load before the first fault and after the last.
 const FAULT_FREE_TIME: Duration = Duration::from_secs(4);
-/// Whether every stripe is whole is looked at for this long, however long the load took to end.
+/// Minimum time to wait for all stripes to be intact, however long the load took to finish.
 const MIN_CHECK_TIME: Duration = Duration::from_secs(20);
-/// The number below that of the first client behind a bad line.
+/// Ids of the clients behind a faulty proxy start just above this.
 const PROXY_CLIENT_BASE: u16 = 900;
 
 /// Options of `tenfour-chaos run`.
@@ -90,7 +90,7 @@ impl Default for RunArguments {
 }
 
 impl RunArguments {
-    /// The kinds of faults that are wanted.
+    /// Returns the fault kinds selected by `--faults`.
     pub fn kinds(&self) -> Result<Vec<Kind>> {
         let all = || Kind::value_variants().to_vec();
         let Some(list) = &self.faults else { return Ok(all()) };
@@ -107,7 +107,7 @@ impl RunArguments {
     }
 }
 
-/// The binary under test: the one that is named, or the one beside this program, which `cargo run` would leave as old as it is.
+/// Returns the binary under test: `explicit`, or else the one next to this program. Under `cargo run` the latter is rebuilt first, since it could be stale.
 pub fn program(explicit: Option<&Path>) -> Result<PathBuf> {
     let program = match explicit {
         Some(explicit) => explicit.to_path_buf(),
@@ -125,7 +125,7 @@ pub fn program(explicit: Option<&Path>) -> Result<PathBuf> {
     Ok(program)
 }
 
-/// Has cargo build it, as the program that runs was built.
+/// Builds `program` with the same cargo profile as the running harness.
 fn build(cargo: &OsStr, program: &Path) -> Result<()> {
     let profile = match program.parent().and_then(Path::file_name).and_then(OsStr::to_str) {
         Some("debug") | None => "dev",
@@ -138,7 +138,7 @@ fn build(cargo: &OsStr, program: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Runs; returns how many promises were broken. Without a network (`no_network` says why) nobody can be cut off.
+/// Executes a run, and returns the number of invariant violations. If namespaces are unavailable (`no_network` holds the reason), partitions cannot be injected.
 pub async fn run(arguments: RunArguments, no_network: Option<anyhow::Error>) -> Result<usize> {
     let seed = arguments.seed.unwrap_or_else(|| rand::random_range(0..1_000_000));
     println!("seed {seed}");
@@ -177,14 +177,14 @@ pub async fn run(arguments: RunArguments, no_network: Option<anyhow::Error>) -> 
     Ok(run.violations.len())
 }
 
-/// What shows why a run went wrong outlives it.
+/// Keeps the temporary directory of a failed run for diagnosis.
 pub fn keep(temporary: Option<TempDir>) {
     if let Some(temporary) = temporary {
         println!("kept: {}", temporary.keep().display());
     }
 }
 
-/// Starts a cluster in `dir`, plays, stops it, and judges what was seen and what is left.
+/// Starts a cluster in `dir`, runs the workload, stops the cluster, and checks the history and the disks.
 async fn run_cluster(arguments: &RunArguments, seed: u64, kinds: &[Kind], dir: &Path) -> Result<RunReport> {
     let options = ClusterOptions {
         program: program(arguments.tenfour.as_deref())?,
@@ -193,7 +193,7 @@ async fn run_cluster(arguments: &RunArguments, seed: u64, kinds: &[Kind], dir: &
         isolated: kinds.iter().any(|kind| kind.needs_root()),
         cache: true,
         lifecycle_day: None,
-        // Every other seed.
+        // Odd seeds run with encryption.
         encrypt: seed % 2 == 1,
         backup_interval: BACKUP_INTERVAL,
     };
@@ -201,7 +201,7 @@ async fn run_cluster(arguments: &RunArguments, seed: u64, kinds: &[Kind], dir: &
     let (journal, start_time) =
         (Journal::default(), SystemTime::now().duration_since(SystemTime::UNIX_EPOCH)?);
     let result = LocalSet::new().run_until(run_workload(&cluster, arguments, seed, kinds, &journal)).await;
-    // Whatever came of it, what the clients saw can be judged.
+    // Save the history even if the run failed, so that it can still be checked.
     save(&dir.join("history.jsonl"), &journal.records())?;
     let stopped = cluster.stop().await;
     let (mut run, table) = result?;
@@ -225,7 +225,7 @@ fn save_faults(path: &Path, run: &RunReport) -> Result<()> {
     Ok(std::fs::write(path, lines?.join("\n") + "\n")?)
 }
 
-/// Removes what processes stored, and leaves their logs.
+/// Removes the processes' data, but keeps their logs.
 pub fn remove_data(cluster: &Path) -> Result<()> {
     for entry in std::fs::read_dir(cluster)?.flatten().filter(|entry| entry.file_name() != "logs") {
         let target = entry.path().join("target");
@@ -240,7 +240,7 @@ pub fn remove_data(cluster: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Once the load runs, what goes wrong is a violation and no error. The stripe table is that of the cluster at rest, if it told one.
+/// Runs the load and faults. Once the load has started, failures are reported as violations rather than errors. Also returns the stripe table of the idle cluster, if it could be read.
 async fn run_workload(
     cluster: &Cluster,
     arguments: &RunArguments,
@@ -301,11 +301,11 @@ async fn run_workload(
     if let Err(error) = &restarted {
         violations.push(Violation::new("I9", format!("{error:#}")));
     }
-    // Before the reads, during which what is replaced here is collected.
+    // Write first, so that the replaced objects are garbage-collected during the reads.
     violations.extend(write_all(&endpoints, journal, seed).await);
     let (verified, unread) = read_all(&endpoints, journal, seed).await;
     violations.extend(unread);
-    // The load went on for a while after the faults: what counts is when the first reads of all could begin.
+    // The load continued after the last fault, so recovery time is measured to when the final reads could have started.
     let healed = restarted
         .ok()
         .filter(|_| violations.iter().all(|found| found.invariant != "I7"))
@@ -321,10 +321,9 @@ async fn run_workload(
             Err(error) => violations.push(Violation::new("I13", format!("{error:#}"))),
         }
     }
-    // The drill is a fault of its own. Without one, the time is up already.
+    // The drill is itself a fault, and gets a fresh timeout. If it was skipped, the timeout has already expired.
     let timeout = if restored.is_ok() { REPAIR_TIMEOUT } else { Duration::ZERO };
-    // What was replaced stays in the table while somebody may read it, and the newest backup counts as a reader. When the gateways end, nodes
-    // would collect it, and the disks would have less than the table tells.
+    // Replaced stripes stay in the table while they may be read, and the latest backup counts as a reader. Wait for them to be removed: otherwise nodes would collect them once the gateways stop, and the disks would hold less than the table lists.
     let mut table = None;
     match convergence::wait(cluster, timeout, true).await {
         Ok(mut converged) => {
@@ -334,7 +333,7 @@ async fn run_workload(
         }
         Err(error) => violations.push(convergence_violation(&error)),
     }
-    // An object whose shards were collected by mistake is in no stripe that is looked at: only who reads it misses them, through any endpoint.
+    // If an object's stripes were collected by mistake, the stripe check cannot see it; only a read can. One endpoint is enough.
     if violations.iter().all(|found| found.invariant != "I7") {
         violations.extend(read_all(endpoints.get(..1).unwrap_or_default(), journal, seed).await.1);
     }
@@ -366,7 +365,7 @@ async fn run_workload(
     Ok((run, table))
 }
 
-/// Every gateway over HTTP and over RDMA.
+/// Opens an HTTP and an RDMA endpoint for every gateway.
 pub async fn endpoints(cluster: &Cluster, versions: &VersionRegistry) -> Result<Vec<Endpoint>> {
     let mut endpoints = Vec::new();
     for (number, (http, rdma)) in (1..).zip(cluster.http.iter().zip(&cluster.rdma)) {
@@ -379,7 +378,7 @@ pub async fn endpoints(cluster: &Cluster, versions: &VersionRegistry) -> Result<
     Ok(endpoints)
 }
 
-/// How long after the last fault an operation still failed.
+/// Returns the time from the end of the faults to the last failed operation.
 fn recovery_time(journal: &Journal, faults_ended: Instant) -> Duration {
     let faults_ended =
         journal.now().saturating_sub(u64::try_from(faults_ended.elapsed().as_micros()).unwrap_or(0));

@@ -1,9 +1,6 @@
-//! What is broken when: made from the seed before the run begins.
+//! Plans a run's faults in advance, from its seed.
 //!
-//! Invariant, as far as a plan can keep it: at no moment are more than four nodes hurt, more than one metadata replica or more than one
-//! gateway. A killed process counts as hurt until its supervisor will have it back; a node whose files were changed, for ever; one whose
-//! folder was removed, until its shards will have been rebuilt. What is more than the cluster can bear (many nodes, or everything, at once)
-//! comes alone, with time before and after it.
+//! Invariant, as far as a plan can ensure it: at most four nodes, one metadata replica and one gateway are faulty at any time. A killed process counts as faulty until its supervisor is expected to have restarted it; a node with corrupted files, for the rest of the run; a wiped node, until its shards are expected to be rebuilt. Faults that exceed the cluster's tolerance (killing many nodes, or all processes) are injected alone, with quiet time before and after.
 
 use clap::ValueEnum;
 use rand::rngs::StdRng;
@@ -12,34 +9,33 @@ use rand::{RngExt, SeedableRng};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
-/// Nodes that may be hurt at once: the code survives four losses.
+/// Maximum number of simultaneously faulty nodes: the erasure code tolerates four losses.
 pub const FAULTY_NODES_MAX: usize = 4;
-/// Nodes that lost something, of those: a write while nodes are down may put two shards of a stripe on one. After most were down it may be more:
-/// then no folder is taken away until the stripe is spread again.
+/// Maximum number of faulty nodes that have lost data, since a write while nodes are down may place two shards of a stripe on one node. If most nodes were down it may place more, in which case no node is wiped until the stripe is spread out again.
 pub const NODES_DAMAGED_MAX: usize = 2;
-/// Nodes whose files are changed, of those: what was changed may stay so until somebody reads it.
+/// Maximum number of damaged nodes with flipped bits. The corruption may persist until the data is read.
 const NODES_FLIPPED_MAX: usize = 1;
-/// Nodes that are killed in the same moment, at most.
+/// Maximum number of nodes killed simultaneously.
 const KILLED_AT_ONCE_MAX: usize = 4;
-/// How long a killed process may be away: its supervisor waits up to 10 s.
+/// Time allowed for a killed process to restart. Its supervisor waits up to 10 s.
 const RESTART_TIME: Duration = Duration::from_secs(15);
-/// How long a gateway may be away that ends once more in its next life, and a metadata replica that has to join again.
+/// Time allowed for a gateway that crashes again after its restart, or for a metadata replica that must rejoin.
 const DOUBLE_RESTART_TIME: Duration = Duration::from_secs(40);
-/// How long the shards of a removed folder may be missing.
+/// Time allowed to rebuild the shards of a wiped node.
 const REBUILD_TIME: Duration = Duration::from_secs(60);
-/// How long after a pause a process counts as hurt.
+/// Time after a pause for which the process still counts as faulty.
 const PAUSE_RECOVERY_TIME: Duration = Duration::from_secs(3);
-/// Longest pause of a process, ms.
+/// Maximum duration of a pause.
 const PAUSE_MS_MAX: u64 = 6000;
-/// Nodes that are killed when it is to be too many.
+/// Number of nodes killed by `KillMany`.
 const MASS_KILL_NODES: std::ops::RangeInclusive<usize> = 5..=9;
-/// How often there is more than the cluster can bear, counted from the end.
+/// Interval between outages, counted back from the end of the run.
 const OUTAGE_INTERVAL: Duration = Duration::from_secs(100);
-/// How long before that, and after it, nothing else is done.
+/// Fault-free time before and after an outage.
 const OUTAGE_QUIET_TIME: (Duration, Duration) = (Duration::from_secs(8), Duration::from_secs(25));
-/// The last nodes have small disks of their own, where that is possible: so many.
+/// Number of nodes (the last ones) that get a small dedicated disk, where possible.
 pub const SMALL_DISKS: u32 = 2;
-/// Time between two faults, ms.
+/// Time between faults.
 const GAP_MS: std::ops::Range<u64> = 400..3000;
 
 /// Kinds of faults.
@@ -83,7 +79,7 @@ pub enum Kind {
 }
 
 impl Kind {
-    /// As it is called on the command line.
+    /// Returns the name used on the command line.
     pub fn name(self) -> &'static str {
         match self {
             Self::KillNode => "kill-node",
@@ -106,12 +102,12 @@ impl Kind {
         }
     }
 
-    /// Whether the processes have to be in a network and a mount namespace of the run's own.
+    /// Whether the fault requires private network and mount namespaces.
     pub fn needs_root(self) -> bool {
         matches!(self, Self::CutNode | Self::CutMeta | Self::CutGateway | Self::FillDisk)
     }
 
-    /// Whether it is more than the cluster can bear without stopping its service.
+    /// Whether the fault exceeds the cluster's tolerance, and so interrupts service.
     pub fn causes_outage(self) -> bool {
         matches!(self, Self::KillMany | Self::KillAll)
     }
@@ -134,31 +130,26 @@ impl Kind {
     }
 }
 
-/// One fault.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct PlannedFault {
-    /// When, from the beginning of the load.
+    /// Time since the start of the load.
     pub at: Duration,
-    /// What.
     pub kind: Kind,
-    /// Whom: the name of a process.
+    /// Name of the affected process.
     pub victim: String,
-    /// For how long, of a pause or a cut.
+    /// Duration of a lasting fault, such as a pause or partition; otherwise zero.
     pub duration: Duration,
 }
 
-/// How many processes there are.
+/// Number of processes in each role.
 #[derive(Clone, Copy, Debug)]
 pub struct ProcessCounts {
-    /// Nodes.
     pub nodes: u32,
-    /// Metadata replicas.
     pub metas: u32,
-    /// Gateways.
     pub gateways: u32,
 }
 
-/// The faults of a run of this length.
+/// Plans the faults for a run of the given length.
 pub fn plan(seed: u64, length: Duration, kinds: &[Kind], processes: ProcessCounts) -> Vec<PlannedFault> {
     let mut random = StdRng::seed_from_u64(seed ^ 0xfa17);
     let (outages, tolerable): (Vec<Kind>, Vec<Kind>) = kinds.iter().partition(|kind| kind.causes_outage());
@@ -187,7 +178,7 @@ pub fn plan(seed: u64, length: Duration, kinds: &[Kind], processes: ProcessCount
     planned
 }
 
-/// When there is more than the cluster can bear: shortly before the end, and every so often before that.
+/// Returns the times of outages: shortly before the end of the run, and at regular intervals before that.
 fn outage_times(length: Duration) -> Vec<Duration> {
     let last = length.checked_sub(OUTAGE_QUIET_TIME.1 / 2).filter(|last| *last > OUTAGE_QUIET_TIME.0);
     let earlier = |at: &Duration| at.checked_sub(OUTAGE_INTERVAL).filter(|at| *at > OUTAGE_QUIET_TIME.0);
@@ -227,7 +218,7 @@ fn plan_tolerable(
     }
 }
 
-/// Until when a fault hurts its victim.
+/// Returns the time at which the fault's victim is expected to have recovered.
 fn recovered_at(fault: &PlannedFault) -> Duration {
     match fault.kind {
         Kind::FlipBits => Duration::MAX,
@@ -238,7 +229,7 @@ fn recovered_at(fault: &PlannedFault) -> Duration {
     }
 }
 
-/// Whether a fault after all of these leaves enough of the cluster.
+/// Whether the cluster can tolerate `fault` in addition to the faults in `before`.
 fn is_tolerable(before: &[PlannedFault], fault: &PlannedFault) -> bool {
     let role = |name: &str| name.split('-').next().map(str::to_owned);
     let of_role = before.iter().filter(|other| role(&other.victim) == role(&fault.victim));
@@ -254,7 +245,7 @@ fn is_tolerable(before: &[PlannedFault], fault: &PlannedFault) -> bool {
     let limit = if fault.victim.starts_with("node") { FAULTY_NODES_MAX } else { 1 };
     let is_flip = |other: &PlannedFault| other.kind == Kind::FlipBits;
     let is_damage = |other: &PlannedFault| other.kind.damages();
-    // Bits are flipped in the file of a node that runs, and a process is not hurt twice at once.
+    // Bit flips need a running node, and a process must not have two other faults at once.
     let is_down = active.iter().any(|other| !is_flip(other) && other.victim == fault.victim);
     !is_down
         && distinct(&|_| true) <= limit

@@ -1,6 +1,6 @@
-//! The binary `tenfour`.
+//! The `tenfour` binary.
 
-/// Requests make and drop many pieces of a few KiB, for which glibc's takes a sixth of a gateway's processor time.
+/// Requests allocate and free many buffers of a few KiB, on which glibc's allocator spends a sixth of a gateway's CPU time.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

@@ -1,6 +1,6 @@
-//! The program: reads the command line, sets up logging, hands over.
+//! Entry point: parses the command line, sets up logging, and dispatches the command.
 //!
-//! It is in the library so that the commands are compiled once, for the binary and for the tests.
+//! It is in the library so that the commands are compiled only once for both the binary and the tests.
 
 use crate::commands::{admin, config, join, status, support, top, up};
 use crate::demo;
@@ -15,9 +15,9 @@ use tenfour_daemon::process::removed::NodeRemoved;
 use tenfour_daemon::process::{self, ProcessArguments};
 use tenfour_daemon::{exporter, log};
 
-/// The exit status of a process that its host does not run, or whose node was removed: service managers do not start it again.
+/// Exit status when the role is not configured for this host, or the node was removed. Service managers do not restart the process.
 const EXIT_NOT_CONFIGURED: u8 = 77;
-/// That of a command line that lacks something.
+/// Exit status for a usage error.
 const EXIT_USAGE: u8 = 2;
 
 /// A distributed, erasure-coded S3 object store.
@@ -66,12 +66,12 @@ enum Command {
 }
 
 impl Command {
-    /// Whether its log goes to a file that is read later, not to a person who waits.
+    /// Whether this is a long-running server, whose log goes to a file and not to a waiting user.
     fn is_server(&self) -> bool {
         matches!(self, Self::Meta(_) | Self::Node(_) | Self::Gateway(_))
     }
 
-    /// Whether it writes what only its owner may read: keys, objects, or the metadata, which holds all users' secret keys.
+    /// Whether the command writes files that only their owner may read: keys, objects, or the metadata, which holds all users' secret keys.
     fn writes_secrets(&self) -> bool {
         let writes = matches!(
             self,
@@ -111,17 +111,15 @@ pub fn main() -> ExitCode {
     }
 }
 
-/// Where pages have 64 KiB, as in many kernels for AArch64, a huge page has 512 MiB, not 2. The allocator asks for huge pages, so every process
-/// would take memory in steps of that size. Child processes inherit the setting.
+/// Disables transparent huge pages if base pages are larger than 4 KiB. With 64 KiB pages, common on AArch64, a huge page is 512 MiB, and the allocator would take memory in steps of that size. Child processes inherit the setting.
 fn disable_huge_pages() {
     if rustix::param::page_size() > 4096 {
-        // Where this is not permitted, the process takes more memory; nothing else changes.
+        // If this is not permitted, the process only uses more memory.
         let _ = rustix::thread::disable_transparent_huge_pages(true);
     }
 }
 
-/// The reader of standard output may close it early, as in `tenfour status | head`. The command then ends silently, with the exit status of a
-/// process that SIGPIPE ended: its work may be unfinished.
+/// Exits silently if standard output is closed early, as in `tenfour status | head`. The exit status is that of a process killed by SIGPIPE, since the work may be unfinished.
 fn exit_on_broken_pipe() {
     let default_hook = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {

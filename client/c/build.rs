@@ -1,4 +1,4 @@
-//! Gives the shared library the name by which programs find it: the number changes when programs have to be compiled anew.
+//! Sets the shared library's soname. Its number changes when the ABI breaks.
 
 fn main() {
     println!("cargo::rerun-if-changed=build.rs");

@@ -1,4 +1,4 @@
-//! Request bodies: bytes at hand, or a pattern that is made as it is sent, so that a load of any size costs next to nothing.
+//! Request bodies: in-memory bytes, files, or a pattern generated on the fly, which makes test loads of any size nearly free.
 
 use bytes::Bytes;
 use http_body_util::Full;
@@ -8,13 +8,12 @@ use std::pin::Pin;
 use std::sync::OnceLock;
 use std::task::{Context, Poll};
 
-/// The block that every pattern is cut from: a prime number of bytes, so that no alignment of a store hides a mix-up.
+/// Size of the block that all patterns repeat. It is prime, so that misplaced data cannot match by alignment.
 const BLOCK_BYTES: usize = 1_048_573;
-/// Bytes of one frame on the way out.
+/// Size of an outgoing body frame.
 const FRAME_BYTES: usize = 256 << 10;
 
-/// Content that is known from its seed and length alone: byte *i* is `block[(seed + i) mod BLOCK_BYTES]`, its first eight
-/// bytes being the seed itself.
+/// Deterministic content, defined by a seed and a length. The first eight bytes are the seed; after that, byte *i* is `block[(seed + i) mod BLOCK_BYTES]`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Pattern {
     seed: u64,
@@ -22,22 +21,22 @@ pub struct Pattern {
 }
 
 impl Pattern {
-    /// The content of `seed`, `len` bytes long.
+    /// Creates the pattern for `seed`, `len` bytes long.
     pub fn new(seed: u64, len: u64) -> Self {
         Self { seed, len }
     }
 
-    /// Its length, bytes.
+    /// Returns the length in bytes.
     pub fn len(&self) -> u64 {
         self.len
     }
 
-    /// Whether it is empty.
+    /// Returns whether the length is zero.
     pub fn is_empty(&self) -> bool {
         self.len == 0
     }
 
-    /// Whether `data` is what stands at `position`.
+    /// Returns whether `data` equals the pattern at offset `position`.
     pub fn matches(&self, mut position: u64, mut data: &[u8]) -> bool {
         while !data.is_empty() {
             let expected = self.chunk_at(position, data.len());
@@ -51,7 +50,7 @@ impl Pattern {
         true
     }
 
-    /// All of it, for small objects.
+    /// Returns the whole pattern in memory; intended for small objects.
     pub fn to_bytes(&self) -> Bytes {
         let mut out = Vec::with_capacity(usize::try_from(self.len).unwrap_or(0));
         while (out.len() as u64) < self.len {
@@ -60,7 +59,7 @@ impl Pattern {
         out.into()
     }
 
-    /// As much of it as there is room for.
+    /// Copies as much of the pattern as fits into `into`.
     pub fn copy_to(&self, mut into: &mut [u8]) {
         let mut position = 0;
         while !into.is_empty() {
@@ -75,7 +74,7 @@ impl Pattern {
         }
     }
 
-    /// Up to `most` bytes from `position` on, without copying; empty at the end.
+    /// Returns up to `max_len` bytes at `position`, without copying the block; empty at the end.
     fn chunk_at(&self, position: u64, max_len: usize) -> Bytes {
         let remaining = usize::try_from(self.len.saturating_sub(position)).unwrap_or(usize::MAX).min(max_len);
         let seed = self.seed.to_le_bytes();
@@ -117,12 +116,12 @@ enum Kind {
 }
 
 impl Body {
-    /// No bytes.
+    /// Creates an empty body.
     pub fn empty() -> Self {
         Self(Kind::Bytes(Full::default()))
     }
 
-    /// A file, read as it is sent, as long as it is now.
+    /// Streams a file. Its length is fixed when it is opened.
     pub fn file(path: &std::path::Path) -> std::io::Result<Self> {
         let file = std::fs::File::open(path)?;
         let remaining = file.metadata()?.len();

@@ -1,7 +1,6 @@
-//! A lean S3 client: what demos, loads and checks need to speak to any S3 endpoint over HTTP, with SigV4.
+//! A minimal S3 client over HTTP with SigV4, for demos, load generation and tests against any S3 endpoint.
 //!
-//! It keeps no state but its connections and never retries: a load generator must see every failure. The SDK, which does, and which
-//! speaks S3 over RDMA, is [`native`].
+//! It keeps no state except its connections, and never retries, since a load generator must see every failure. The SDK, which retries and supports S3 over RDMA, is [`native`].
 #![warn(missing_docs)]
 
 mod body;
@@ -24,72 +23,72 @@ use std::time::Duration;
 use tenfour_types::{NameError, Scaled};
 use thiserror::Error;
 
-/// A connection that does not stand after so long is given up.
+/// Timeout for establishing a connection.
 const CONNECT_DEADLINE: Duration = Duration::from_secs(10);
-/// A request that moves no bytes is given up when its answer has not begun after so long.
+/// Timeout for the start of the response to a request that transfers no data.
 const RESPONSE_DEADLINE: Duration = Duration::from_secs(120);
-/// The slowest transfer that is waited for, bytes a second.
+/// Slowest transfer rate that timeouts allow for, in bytes per second.
 const BYTES_PER_SECOND_MIN: u64 = 256 << 10;
-/// A body is given up when nothing of it came for so long.
+/// Timeout between two frames of a response body.
 const FRAME_DEADLINE: Duration = Duration::from_secs(30);
 
-/// How long an answer is waited for, of a request that moves so many bytes before it comes.
+/// Returns the response timeout of a request that transfers `bytes` before the response.
 pub(crate) fn response_timeout(deadline: Duration, bytes: u64) -> Duration {
     deadline + Duration::from_secs(bytes / BYTES_PER_SECOND_MIN)
 }
 
-/// Why a request failed.
+/// The error of a failed request.
 #[derive(Debug, Clone, Error)]
 pub enum ClientError {
     /// The endpoint is not a URL with a host.
     #[error("invalid S3 endpoint URL {0:?}: expected a URL such as http://127.0.0.1:9000")]
     Endpoint(String),
-    /// No bucket, or no key, can be named so.
+    /// The bucket name or key is invalid.
     #[error(transparent)]
     Name(#[from] NameError),
-    /// No connection could be made: nothing was sent.
+    /// Connecting failed, so nothing was sent.
     #[error("{0}")]
     Unreachable(String),
     /// The connection failed.
     #[error("{0}")]
     Connection(String),
-    /// Nothing came for too long.
+    /// The server did not respond in time.
     #[error("timed out waiting for a response")]
     TimedOut,
-    /// The server answered with an error.
+    /// The server returned an error status.
     #[error("{status}: {text}")]
     Status {
         /// HTTP status.
         status: StatusCode,
-        /// S3's error code and message, as they came.
+        /// The S3 error code and message, as received.
         text: String,
     },
-    /// The answer is not S3.
+    /// The response is not valid S3.
     #[error("malformed response: {0}")]
     Malformed(String),
-    /// The body is not what was stored.
+    /// The object's content differs from what was expected.
     #[error("content mismatch: {0}")]
     Content(String),
 }
 
-/// One bucket of one S3 endpoint.
+/// A client for one bucket at one S3 endpoint.
 #[derive(Clone)]
 pub struct S3 {
     bucket: String,
     service: Service,
 }
 
-/// An answer that was read to its end.
+/// A response whose body has been read completely.
 #[derive(Debug, Clone)]
 pub struct Answer {
-    /// Its headers.
+    /// The response headers.
     pub headers: HeaderMap,
-    /// Its body.
+    /// The response body.
     pub body: Bytes,
 }
 
 impl Answer {
-    /// The text of a header, if it is there and is text.
+    /// Returns a header's value, if it is present and is text.
     pub fn header(&self, name: &str) -> Option<&str> {
         self.headers.get(name)?.to_str().ok()
     }
@@ -101,12 +100,12 @@ pub struct Listing {
     pub objects: Vec<(String, u64)>,
     /// Common prefixes.
     pub prefixes: Vec<String>,
-    /// Where the next page begins, when there is one.
+    /// The continuation token, if there is another page.
     pub next: Option<String>,
 }
 
 impl S3 {
-    /// A client of `bucket` at `endpoint` (path style), with the keys of a user.
+    /// Creates a client for `bucket` at `endpoint`, with path-style addressing.
     pub fn new(
         endpoint: &str,
         region: &str,
@@ -117,8 +116,7 @@ impl S3 {
         Self::with_ca_bundle(endpoint, region, bucket, access_key, secret_key, None)
     }
 
-    /// The same. Over `https://`, the endpoint's certificate must be one of this file (in PEM), or of an authority in it, and not one that the
-    /// system trusts.
+    /// Like `new`. For `https://`, the PEM file `ca_bundle` replaces the system's trust store: it must contain the endpoint's certificate or its CA.
     pub fn with_ca_bundle(
         endpoint: &str,
         region: &str,
@@ -138,7 +136,7 @@ impl S3 {
         &self.bucket
     }
 
-    /// Creates the bucket; an existing one of ours is fine.
+    /// Creates the bucket; succeeds if this user already owns it.
     pub async fn create_bucket(&self) -> Result<(), ClientError> {
         match self.service.send(Call::new(Method::PUT, bucket_path(&self.bucket)?)).await {
             Ok(_) => Ok(()),
@@ -151,7 +149,7 @@ impl S3 {
         }
     }
 
-    /// Has the bucket keep every version of its objects from now on.
+    /// Enables versioning on the bucket.
     pub async fn enable_versioning(&self) -> Result<(), ClientError> {
         let mut call = Call::new(Method::PUT, bucket_path(&self.bucket)?);
         call.query = vec![owned(("versioning", ""))];
@@ -161,7 +159,7 @@ impl S3 {
         self.service.send(call).await.map(drop)
     }
 
-    /// Lists the first page of versions and delete markers; says how many it has.
+    /// Returns the number of versions and delete markers on the first page of the listing.
     pub async fn list_versions(&self, prefix: &str) -> Result<usize, ClientError> {
         let mut call = Call::new(Method::GET, bucket_path(&self.bucket)?);
         call.query = [("versions", ""), ("encoding-type", "url"), ("prefix", prefix)].map(owned).into();
@@ -176,15 +174,14 @@ impl S3 {
             .ok_or_else(|| ClientError::Malformed("missing ETag".to_owned()))
     }
 
-    /// Opens an object for reading, wholly or a range of it (first and last byte).
+    /// Starts reading an object, or a range of it (first and last byte, inclusive).
     pub async fn get(&self, key: &str, range: Option<(u64, u64)>) -> Result<Response<Incoming>, ClientError> {
         let range = range.map(|(first, last)| ("range".to_owned(), format!("bytes={first}-{last}")));
         let headers = range.into_iter().collect();
         self.service.send(Call { headers, ..self.call(Method::GET, key)? }).await
     }
 
-    /// Sends any request about an object, or about the bucket when there is no key: what has no method here. Names and values are as they
-    /// are meant, those of headers in lower case.
+    /// Sends an arbitrary request for an object, or for the bucket if `key` is `None`. Pass names and values unencoded, and header names in lower case.
     pub async fn ask(
         &self,
         method: &str,
@@ -215,7 +212,7 @@ impl S3 {
         read_body(self.get(key, range).await?.into_body()).await.map(Bytes::from)
     }
 
-    /// Reads a whole object and compares it with the pattern it was stored as, holding one frame of it at a time.
+    /// Streams a whole object and compares it with `expected`, holding one frame at a time.
     pub async fn get_compare(&self, key: &str, expected: &Pattern) -> Result<u64, ClientError> {
         let mut body = self.get(key, None).await?.into_body();
         let mut position = 0;
@@ -235,12 +232,12 @@ impl S3 {
         Err(ClientError::Content(format!("{key}: received {position} bytes, expected {}", expected.len())))
     }
 
-    /// Removes an object.
+    /// Deletes an object.
     pub async fn delete(&self, key: &str) -> Result<(), ClientError> {
         self.service.send(self.call(Method::DELETE, key)?).await.map(drop)
     }
 
-    /// One page of a listing.
+    /// Returns one page of a listing.
     pub async fn list(
         &self,
         prefix: &str,
@@ -267,7 +264,7 @@ fn owned((name, value): (&'static str, &str)) -> (&'static str, String) {
     (name, value.to_owned())
 }
 
-/// The next frame of a body; `None` at its end.
+/// Returns the next frame of a body, or `None` at its end.
 pub async fn next_frame(body: &mut Incoming) -> Result<Option<Frame<Bytes>>, ClientError> {
     let frame = tokio::time::timeout(FRAME_DEADLINE.scaled(), body.frame())
         .await
@@ -275,7 +272,7 @@ pub async fn next_frame(body: &mut Incoming) -> Result<Option<Frame<Bytes>>, Cli
     frame.transpose().map_err(connection_error)
 }
 
-/// All of a body.
+/// Reads a whole body into memory.
 pub(crate) async fn read_body(mut body: Incoming) -> Result<Vec<u8>, ClientError> {
     let mut bytes = Vec::new();
     while let Some(frame) = next_frame(&mut body).await? {
@@ -292,7 +289,7 @@ fn connection_error(error: hyper::Error) -> ClientError {
     ClientError::Connection(error_chain(&error))
 }
 
-/// An error with its causes: hyper's own text alone never says "connection refused".
+/// Formats an error with its causes, since hyper's own message omits details such as "connection refused".
 pub(crate) fn error_chain(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();

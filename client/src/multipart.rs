@@ -1,4 +1,4 @@
-//! Uploads in parts.
+//! Multipart uploads.
 
 use crate::{Body, ClientError, S3, read_body, unquoted, xml};
 use bytes::Bytes;
@@ -6,7 +6,7 @@ use http::{Method, StatusCode, header};
 use std::fmt::Write as _;
 
 impl S3 {
-    /// Begins an upload; returns its id.
+    /// Starts a multipart upload, and returns its id.
     pub async fn create_upload(&self, key: &str) -> Result<String, ClientError> {
         let mut call = self.call(Method::POST, key)?;
         call.query = vec![("uploads", String::new())];
@@ -14,7 +14,7 @@ impl S3 {
         xml::upload_id(&String::from_utf8_lossy(&response))
     }
 
-    /// Stores a part, 1 to 10,000; returns its ETag without quotes.
+    /// Uploads part `number` (1 to 10,000), and returns its ETag without quotes.
     pub async fn upload_part(
         &self,
         key: &str,
@@ -30,7 +30,7 @@ impl S3 {
             .ok_or_else(|| ClientError::Malformed("missing ETag".to_owned()))
     }
 
-    /// Makes the parts the object: those from 1 on, by their ETags.
+    /// Completes the upload. `etags` are those of the parts, in order from part 1.
     pub async fn complete_upload(
         &self,
         key: &str,
@@ -39,7 +39,7 @@ impl S3 {
     ) -> Result<(), ClientError> {
         let mut parts = String::new();
         for (number, etag) in (1..).zip(etags) {
-            // Writing to a string does not fail.
+            // Writing to a `String` cannot fail.
             let _ = write!(parts, "<Part><PartNumber>{number}</PartNumber><ETag>\"{etag}\"</ETag></Part>");
         }
         let mut call = self.call(Method::POST, key)?;
@@ -47,7 +47,7 @@ impl S3 {
         call.body = Bytes::from(format!("<CompleteMultipartUpload>{parts}</CompleteMultipartUpload>")).into();
         let response = read_body(self.service.send(call).await?.into_body()).await?;
         let text = String::from_utf8_lossy(&response);
-        // A completion that takes long is answered 200, and its error stands in the body.
+        // A slow completion returns status 200 early, and reports any error in the body.
         match text.contains("<Error>") {
             true => Err(ClientError::Status { status: StatusCode::OK, text: text.into_owned() }),
             false => Ok(()),

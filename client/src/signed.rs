@@ -1,9 +1,8 @@
-//! Requests as they go out over HTTP: a path that names what was asked for, byte by byte, and SigV4 over all of it in a header.
+//! Builds and sends HTTP requests, signed with SigV4 in the `Authorization` header.
 //!
-//! What requests mean is not here. Paths are built here, and no library for URLs sees them: one would resolve `.` and `..` in a key, and
-//! the request, validly signed, would be one of another object, of another bucket, or of the bucket itself.
+//! This module knows nothing of S3 operations. It builds paths without a URL library, which would resolve `.` and `..` in a key, and so produce a validly signed request for another object, another bucket, or the bucket itself.
 //!
-//! Invariant: what is sent is what is signed, every header but the body's length included, and a path is one of checked names.
+//! Invariant: what is sent is exactly what is signed, including every header except `Content-Length`, and paths consist of validated names.
 
 use crate::tls::{self, Http};
 use crate::{Body, ClientError, error_chain, next_frame, response_timeout};
@@ -19,31 +18,30 @@ use tenfour_types::sigv4::{CanonicalRequest, Signer, canonical_query, encode_pat
 use tenfour_types::{BucketName, NameError, ObjectKey, Scaled};
 use tokio::time::timeout;
 
-/// A silent server is probed after this, and at this interval.
+/// TCP keepalive idle time and probe interval.
 const KEEP_ALIVE: Duration = Duration::from_secs(10);
-/// What is sent, and taken by nobody for so long, ends the connection, and so do probes that nobody answers. A gateway that waits for its
-/// nodes takes nothing for up to half of it.
+/// `TCP_USER_TIMEOUT`: the connection is closed if data or probes stay unacknowledged for this long. A gateway that is waiting for its nodes may stop reading for up to half of it.
 const USER_TIMEOUT: Duration = Duration::from_secs(60);
-/// Longest error text that is read and shown, bytes.
+/// Maximum length of an error body that is read and reported.
 const ERROR_TEXT_BYTES_MAX: usize = 4096;
 
-/// Whom to ask, and as whom.
+/// Endpoint and credentials of an S3 service.
 pub(crate) struct ServiceConfig<'a> {
     pub(crate) endpoint: &'a str,
     pub(crate) region: &'a str,
     pub(crate) access_key: &'a str,
     pub(crate) secret_key: &'a str,
-    /// Of temporary credentials.
+    /// Session token of temporary credentials.
     pub(crate) session_token: Option<&'a str>,
 }
 
-/// An S3 service, as one user asks it. A clone shares its connections.
+/// A client for an S3 service, with one user's credentials. Clones share their connections.
 #[derive(Clone)]
 pub(crate) struct Service {
     /// Scheme and authority.
     origin: String,
     host: String,
-    /// What stands before every path, without a slash at its end.
+    /// Prefix of every path, without a trailing slash.
     prefix: String,
     region: String,
     access_key: String,
@@ -53,17 +51,17 @@ pub(crate) struct Service {
     http: Http,
 }
 
-/// A request that is not signed yet.
+/// An unsigned request.
 pub(crate) struct Call<'a> {
     pub(crate) method: Method,
-    /// As [`bucket_path`] and [`object_path`] make it.
+    /// Built by [`bucket_path`] or [`object_path`].
     pub(crate) path: String,
-    /// Names and values, as they are meant.
+    /// Query parameters, not yet percent-encoded.
     pub(crate) query: Vec<(&'a str, String)>,
-    /// Lower-case names.
+    /// Header names must be lower case.
     pub(crate) headers: Vec<(String, String)>,
     pub(crate) body: Body,
-    /// The SHA-256 of the body, to be signed with the rest; without it the signature says nothing of the body.
+    /// SHA-256 of the body. If `None`, the signature does not cover the body.
     pub(crate) sha256: Option<[u8; 32]>,
 }
 
@@ -82,7 +80,7 @@ impl Service {
         Self::build(&["http"], None, service_config, connect_deadline, response_deadline)
     }
 
-    /// The same, of an endpoint over TLS too: it shows a certificate of the file, or without one, of whom the system trusts.
+    /// Like `new`, but also accepts HTTPS endpoints, which are verified against `ca_bundle` or else the system's trust store.
     pub(crate) fn with_tls(
         ca_bundle: Option<&Path>,
         service_config: &ServiceConfig<'_>,
@@ -128,7 +126,7 @@ impl Service {
         })
     }
 
-    /// Signs a request and sends it; any answer but a success is an error.
+    /// Signs and sends a request. Any status other than 2xx is an error.
     pub(crate) async fn send(&self, call: Call<'_>) -> Result<Response<Incoming>, ClientError> {
         let bytes = call.body.size_hint().exact().unwrap_or(0);
         let request = self.sign(call, SystemTime::now())?;
@@ -160,7 +158,7 @@ impl Service {
         ]);
         headers.extend(self.session_token.clone().map(|token| ("x-amz-security-token".to_owned(), token)));
         for (name, value) in extra_headers {
-            // Those that come twice are one to S3, joined like this.
+            // S3 treats repeated headers as one, with comma-separated values.
             headers.entry(name).and_modify(|first| *first += &format!(",{value}")).or_insert(value);
         }
         let plain: Vec<(&str, String)> =
@@ -194,7 +192,7 @@ fn malformed(error: impl Into<http::Error>) -> ClientError {
     ClientError::Malformed(error.into().to_string())
 }
 
-/// As much of an error's text as comes in time.
+/// Reads as much of an error body as arrives before the timeout.
 async fn error_text(mut body: Incoming) -> String {
     let mut text = Vec::new();
     while text.len() < ERROR_TEXT_BYTES_MAX
@@ -206,17 +204,15 @@ async fn error_text(mut body: Incoming) -> String {
     String::from_utf8_lossy(&text).into_owned()
 }
 
-/// The path of a bucket.
 pub(crate) fn bucket_path(bucket: &str) -> Result<String, NameError> {
     Ok(format!("/{}", BucketName::new(bucket)?))
 }
 
-/// The path of an object.
 pub(crate) fn object_path(bucket: &str, key: &str) -> Result<String, NameError> {
     Ok(format!("{}/{}", bucket_path(bucket)?, encode_path(ObjectKey::new(key)?.as_str())))
 }
 
-/// A header's value as SigV4 has it.
+/// Canonicalizes a header value for SigV4.
 fn collapse_spaces(value: &str) -> String {
     value.split_whitespace().collect::<Vec<_>>().join(" ")
 }
@@ -229,7 +225,7 @@ fn to_hex(bytes: [u8; 32]) -> String {
     })
 }
 
-/// `YYYYMMDDTHHMMSSZ`.
+/// Formats a time as `YYYYMMDDTHHMMSSZ`.
 fn timestamp(now: SystemTime) -> String {
     let seconds = now.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
     let (day, second) = (seconds / 86_400, seconds % 86_400);
@@ -301,7 +297,7 @@ mod tests {
         assert!(signature.contains(names), "{signature}");
     }
 
-    /// The kernel says which timer runs for a connection: 2 is the one that probes a silent peer.
+    /// `/proc` shows which timer is active on a connection; 2 is the keepalive timer.
     #[tokio::test]
     async fn idle_connection_uses_keepalive() {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();

@@ -1,4 +1,4 @@
-//! Connections over HTTP and HTTPS, and whose certificates are believed.
+//! HTTP and HTTPS connection pools, and certificate verification.
 
 use crate::{Body, ClientError};
 use http::Request;
@@ -18,12 +18,12 @@ use tokio_rustls::rustls::{
     self, CertificateError, ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme,
 };
 
-/// Connections that are kept for the next request.
+/// Maximum number of idle connections in the pool.
 const IDLE_MAX: usize = 256;
-/// Most headers of an answer: more than a gateway keeps of an object.
+/// Maximum number of response headers; more than a gateway stores for an object.
 const HEADERS_MAX: usize = 2048;
 
-/// Connections to one service, whose clones share them.
+/// A connection pool for one service, shared between clones.
 #[derive(Clone)]
 pub(crate) enum Http {
     Plain(Client<HttpConnector, Body>),
@@ -54,7 +54,7 @@ fn client<C: Connect + Clone>(connector: C) -> Client<C, Body> {
     builder.pool_max_idle_per_host(IDLE_MAX).http1_max_headers(HEADERS_MAX).build(connector)
 }
 
-/// Believes whom the file says, or else the system.
+/// Builds a TLS configuration that trusts `ca_bundle`, or else the system's trust store.
 pub(crate) fn config(ca_bundle: Option<&Path>) -> Result<ClientConfig, ClientError> {
     let trusted = match ca_bundle {
         Some(file) => certificates(file)?,
@@ -87,8 +87,7 @@ fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, ClientError
     }
 }
 
-/// Verifies as rustls does, but for a server that shows a known certificate which says that it is an authority's: `openssl req -x509` makes such,
-/// and other clients take them.
+/// Verifies as rustls does, but also accepts a trusted CA certificate as the server's own. `openssl req -x509` creates such certificates, and other clients accept them.
 #[derive(Debug)]
 struct Verifier {
     root_verifier: Arc<WebPkiServerVerifier>,
@@ -107,7 +106,7 @@ impl ServerCertVerifier for Verifier {
         let verified =
             self.root_verifier.verify_server_cert(end_entity, intermediates, server_name, ocsp_response, now);
         match verified {
-            // Its dates were looked at before, its name was not.
+            // rustls has already checked the validity period, but not the server name.
             Err(rustls::Error::InvalidCertificate(CertificateError::Other(_)))
                 if self.trusted.contains(end_entity) =>
             {

@@ -1,6 +1,6 @@
-//! Every call of the SDK can be made by a task (`tokio::spawn`): its future is `Send`, and so is what it works with.
+//! Checks at compile time that every SDK call can be spawned (`tokio::spawn`): its future and arguments are `Send`.
 //!
-//! The compiler says so; nothing here is run. That no call is left out is a test.
+//! The calls are never run. A test checks that none is missing.
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
 
 use std::path::Path;
@@ -11,7 +11,7 @@ use tenfour_client::native::{
 
 fn assert_spawnable(_: impl Future<Output = ()> + Send + 'static) {}
 
-/// As a program makes them: the task owns its client.
+/// Makes every call as an application would, with the task owning its client.
 #[expect(dead_code, reason = "it is compiled")]
 fn every_call(client: &Client, device: &DeviceRegion) {
     let cloned = || client.clone();

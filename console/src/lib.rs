@@ -1,11 +1,8 @@
-//! The console's pages, as the gateway serves them under `/-/console/`.
-//!
-//! `web` has their sources and `dist` what `tools/console` makes of them. `dist` is committed, so that nobody needs Node.js to build tenfour.
+//! The web console's static files, which the gateway serves under `/-/console/`.\n\n`web` holds the sources, and `dist` the output of `tools/console`. `dist` is committed, so that building tenfour does not require Node.js.
 
-/// One file of the pages.
+/// A static file of the console.
 #[derive(Debug)]
 pub struct Asset {
-    /// What is sent.
     pub bytes: &'static [u8],
     /// The value of `Content-Type`.
     pub content_type: &'static str,
@@ -24,7 +21,7 @@ static SCRIPT: Asset = text(include_bytes!("../dist/console.js"), "text/javascri
 static STYLE: Asset = text(include_bytes!("../dist/console.css"), "text/css; charset=utf-8");
 static ICON: Asset = text(include_bytes!("../dist/icon.svg"), "image/svg+xml");
 
-/// The file at `path`, which is what follows `/-/console/`; the empty path is the page itself.
+/// Returns the file at `path`, relative to `/-/console/`. The empty path is the index page.
 #[must_use]
 pub fn asset(path: &str) -> Option<&'static Asset> {
     match path {
@@ -40,7 +37,7 @@ pub fn asset(path: &str) -> Option<&'static Asset> {
 mod tests {
     use super::*;
 
-    /// What the page refers to, by the attributes that load something.
+    /// Returns the values of the page's `src` and `href` attributes.
     fn references(page: &str) -> Vec<&str> {
         let tails = ["src=\"", "href=\""].into_iter().flat_map(|name| page.split(name).skip(1));
         tails.filter_map(|tail| tail.split('"').next()).collect()

@@ -1,4 +1,4 @@
-//! Which cluster a command or a process is about, and the way to its metadata service.
+//! Selects the cluster for a command or process, and connects to its metadata service.
 
 use crate::config::{self, AnyFile, ClusterSection, Plan};
 use crate::files::PathContext;
@@ -10,11 +10,10 @@ use tenfour_metadata_client::{ConfigScope, Metadata, MetadataConfig, MetadataErr
 use tenfour_types::{Level, LogLimiter, TimeScale, WireEncryption};
 use tokio::time::{Instant, sleep};
 
-/// How long the processes may take to serve.
+/// How long to wait for processes to become ready.
 pub const READY_TIMEOUT: Duration = Duration::from_secs(60);
-/// How often a wait looks again.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// The longest pause between two attempts when an operator has to correct something first.
+/// Maximum delay between attempts after an error that an operator must fix.
 const MISCONFIGURED_BACKOFF_MAX: Duration = Duration::from_secs(5);
 
 /// The cluster to connect to.
@@ -29,7 +28,7 @@ pub struct ClusterArguments {
 }
 
 impl ClusterArguments {
-    /// How to reach it. This process takes over the cluster's `timeout_scale` and level.
+    /// Returns the cluster's connection settings, and applies its `timeout_scale` and level to this process.
     pub fn section(&self) -> Result<ClusterSection> {
         let (mut section, file) = match &self.config {
             Some(path) => (config::read_cluster_section(path)?, path.clone()),
@@ -41,7 +40,7 @@ impl ClusterArguments {
     }
 }
 
-/// How to reach the cluster whose folder this is, also while another process runs it.
+/// Returns the connection settings of the cluster in the directory `root`. Works while another process is running it.
 pub fn cluster_section_of(root: &Path) -> Result<ClusterSection> {
     let plan_file = root.join("cluster.toml");
     if !plan_file.try_exists().with_path(&plan_file)? {
@@ -50,7 +49,7 @@ pub fn cluster_section_of(root: &Path) -> Result<ClusterSection> {
             root.display()
         );
     }
-    // The time scale is that of the last start.
+    // Use the timeout scale of the last start.
     let last_start = root.join("meta-1").join("config.toml");
     let timeout_scale = match last_start.exists() {
         true => config::read::<AnyFile>(&last_start)?.cluster.timeout_scale,
@@ -59,7 +58,7 @@ pub fn cluster_section_of(root: &Path) -> Result<ClusterSection> {
     Ok(cluster_section(&root.canonicalize().with_path(root)?, &config::read(&plan_file)?, timeout_scale))
 }
 
-/// How processes find the cluster of this plan, whose folder is `root`.
+/// Builds the `[cluster]` section for the cluster with this plan in the directory `root`.
 pub(crate) fn cluster_section(root: &Path, plan: &Plan, timeout_scale: TimeScale) -> ClusterSection {
     ClusterSection {
         id: plan.cluster.clone(),
@@ -73,7 +72,7 @@ pub(crate) fn cluster_section(root: &Path, plan: &Plan, timeout_scale: TimeScale
     }
 }
 
-/// The metadata replicas answer, and wait for the one that founds the cluster.
+/// The metadata replicas respond, but are still waiting for one of them to bootstrap the cluster.
 #[derive(Clone, Copy, Debug)]
 pub struct NotBootstrapped;
 
@@ -85,7 +84,7 @@ impl fmt::Display for NotBootstrapped {
     }
 }
 
-/// A handle of the metadata service of a cluster.
+/// Connects to the cluster's metadata service.
 pub async fn connect(section: &ClusterSection) -> Result<Metadata> {
     connect_with(section, ConfigScope::Full).await
 }
@@ -111,14 +110,14 @@ async fn connect_with(section: &ClusterSection, scope: ConfigScope) -> Result<Me
     })
 }
 
-/// As [`connect`], for a process that starts together with the replicas: tries until one of them answers, and the cluster is founded.
+/// Like [`connect`], for a process that starts together with the replicas: retries until one responds and the cluster is bootstrapped.
 ///
-/// When only an operator can help (another cluster's key, a missing file), the pauses grow, and the error is logged once a minute.
+/// Errors that an operator must fix (another cluster's key, a missing file) back off exponentially, and are logged once a minute.
 pub async fn connect_within(section: &ClusterSection, deadline: Duration) -> Result<Metadata> {
     connect_scope_within(section, ConfigScope::Full, deadline).await
 }
 
-/// As [`connect_within`], for a process that needs only `scope` of the config.
+/// Like [`connect_within`], for a process that needs only `scope` of the configuration.
 pub async fn connect_scope_within(
     section: &ClusterSection,
     scope: ConfigScope,
@@ -178,7 +177,7 @@ mod tests {
         std::fs::write(&key, "5e".repeat(32)).unwrap();
         let other = reason(connect_within(&section, Duration::from_secs(2)).await.err().unwrap());
         assert!(other.contains("rejected this process") && other.contains("cluster.key"), "{other}");
-        // After 0, 100, 300, 700, 1,500 and 3,100 ms, or later.
+        // Attempts are made no earlier than at 0, 100, 300, 700, 1,500 and 3,100 ms.
         assert!((1..=6).contains(&attempts.load(Ordering::Relaxed)), "{attempts:?}");
     }
 }

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-/// The check failed, and has said why on standard output, where monitoring systems read.
+/// The check failed. The reason was already printed to stdout, which monitoring systems read.
 #[derive(Debug)]
 pub struct CheckFailed;
 

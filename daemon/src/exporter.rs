@@ -1,7 +1,6 @@
-//! `tenfour exporter`: the state of the cluster, and what gateways have counted, for Prometheus.
+//! `tenfour exporter`: serves the cluster's state and the gateways' metrics to Prometheus.
 //!
-//! One of them is enough for a cluster, on any machine that reaches the metadata replicas: nodes tell those how they are. What a gateway has counted is
-//! shown on its own machine only, to its owner. Nothing is kept between two scrapes, so several exporters do no harm.
+//! One exporter per cluster is enough, on any machine that reaches the metadata replicas, since the nodes report to those. A gateway's metrics are available only on its own machine, to its own user. No state is kept between scrapes, so running several exporters is harmless.
 
 use crate::config::{self, ClusterSection, GatewayFile};
 use crate::connect::{ClusterArguments, connect};
@@ -22,11 +21,11 @@ use tokio::net::TcpListener;
 use tokio::sync::OnceCell;
 use tokio::time::timeout;
 
-/// Metadata has so long to answer a scrape; Prometheus waits for ten seconds unless it is told otherwise.
+/// Timeout for the metadata queries of a scrape; below Prometheus's default of 10 s.
 const SCRAPE_TIMEOUT: Duration = Duration::from_secs(8);
 /// Timeout of each step of a scrape: waiting for heartbeats, and scanning for misplaced shards. Not scaled, since Prometheus's timeout is not.
 const STEP_TIMEOUT: Duration = Duration::from_secs(3);
-/// And for what buckets hold.
+/// Timeout for fetching bucket usage.
 const BUCKETS_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Options of `tenfour exporter`.
@@ -42,7 +41,7 @@ pub struct ExporterArguments {
     buckets: usize,
 }
 
-/// Whom a scrape asks.
+/// The sources that a scrape queries.
 struct Exporter {
     cluster: ClusterArguments,
     section: ClusterSection,
@@ -50,7 +49,7 @@ struct Exporter {
     buckets_max: usize,
 }
 
-/// Serves until it is asked to end.
+/// Serves `/metrics` until a shutdown signal arrives.
 pub async fn run(arguments: ExporterArguments) -> Result<()> {
     let ExporterArguments { which: cluster, listen, buckets: buckets_max } = arguments;
     let section = cluster.section()?;
@@ -66,7 +65,7 @@ pub async fn run(arguments: ExporterArguments) -> Result<()> {
 }
 
 impl Exporter {
-    /// Everything, as it is now. Without an answer from metadata there is what gateways have counted, and that metadata is away.
+    /// Collects all metrics. If the metadata service does not respond, the page reports it as down, and still has the gateways' metrics.
     async fn page(&self) -> MetricsPage {
         let mut page = MetricsPage::default();
         let result = timeout(SCRAPE_TIMEOUT, self.add_cluster_metrics(&mut page)).await;
@@ -87,7 +86,7 @@ impl Exporter {
 
     async fn add_cluster_metrics(&self, page: &mut MetricsPage) -> Result<()> {
         let metadata = self.metadata.get_or_try_init(|| connect(&self.section)).await?;
-        // A replica that is gone holds up each of these for as long: all at once.
+        // Run concurrently, since an unreachable replica delays each query by the same timeout.
         let budget = Budget {
             responses: STEP_TIMEOUT,
             misplaced_stripes: STEP_TIMEOUT,
@@ -112,7 +111,7 @@ impl Exporter {
         Ok(())
     }
 
-    /// Nothing while that is not known, or where there are too many.
+    /// Adds nothing if usage is not known yet, or if there are more than `buckets_max` buckets.
     async fn add_bucket_metrics(&self, metadata: &Metadata, page: &mut MetricsPage) {
         let config = metadata.config();
         if (1..=self.buckets_max).contains(&config.buckets.len())
@@ -124,15 +123,15 @@ impl Exporter {
     }
 }
 
-/// Where the gateways of this machine show what they have counted: those that `tenfour up` runs, or the one whose file was named.
+/// Returns the metrics sockets of this machine's gateways: those of `tenfour up`, or the one configured by `--config`.
 pub fn gateway_sockets(cluster: &ClusterArguments) -> Result<Vec<PathBuf>> {
     let Some(file) = &cluster.config else { return counter_sockets(&cluster.data) };
-    // Any process's file will do for the rest.
+    // `--config` may name another process's file; there is then no gateway to query.
     let known = config::read_process_config::<GatewayFile>(file, None).ok();
     Ok(known.and_then(|known| known.counters).into_iter().collect())
 }
 
-/// One look at everything, as a scrape would have it.
+/// Returns the text of a single scrape.
 pub async fn scrape_once(cluster: &ClusterArguments) -> Result<String> {
     let section = cluster.section()?;
     let exporter = Exporter { cluster: cluster.clone(), section, metadata: OnceCell::new(), buckets_max: 0 };

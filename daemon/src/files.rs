@@ -1,5 +1,4 @@
-//! Files and folders: errors that name them ("Permission denied" alone helps nobody), the space of their file system, and files that only
-//! their owner may read.
+//! File system helpers: errors that include the path, free space, and atomic writes of private files.
 
 use anyhow::{Context, Result, bail};
 use rustix::process::geteuid;
@@ -10,9 +9,8 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt, chown, fchown};
 use std::path::Path;
 use tempfile::NamedTempFile;
 
-/// Names the file or folder that an error is about.
+/// Adds the affected path to an error.
 pub trait PathContext<T> {
-    /// Says of which one it is.
     fn with_path(self, path: &Path) -> Result<T>;
 }
 
@@ -34,7 +32,7 @@ pub fn free_bytes(path: &Path) -> Result<u64> {
     Ok(status.f_bavail.saturating_mul(status.f_frsize))
 }
 
-/// Writes a file that only its owner may read, whole or not at all: new name, sync, rename, sync of the folder.
+/// Atomically writes a file that only its owner can read: writes a temporary file, syncs it, renames it, and syncs the directory.
 pub fn write_private_text(path: &Path, text: &str) -> Result<()> {
     let Some(dir) = path.parent() else { bail!("{} has no parent directory", path.display()) };
     let context = || format!("failed to write {}", path.display());
@@ -43,7 +41,7 @@ pub fn write_private_text(path: &Path, text: &str) -> Result<()> {
         Err(error) if error.kind() != ErrorKind::NotFound => return Err(error).with_context(context),
         _ => {}
     }
-    // It must not exist yet: through a link that somebody left there, this would overwrite another file or hand out its contents.
+    // Create the file exclusively: following a planted symlink could overwrite another file or leak the contents.
     let mut file =
         File::options().write(true).create_new(true).mode(0o600).open(&temp_path).with_context(context)?;
     keep_owner(&file, path).with_context(context)?;
@@ -53,7 +51,7 @@ pub fn write_private_text(path: &Path, text: &str) -> Result<()> {
     File::open(dir).and_then(|dir| dir.sync_all()).with_context(context)
 }
 
-/// As [`write_private_text`], also where several processes write the file at once. What root writes belongs to whom the folder belongs to.
+/// Like [`write_private_text`], but safe for concurrent writers. When run as root, gives the file to the directory's owner.
 pub fn replace_private_text(path: &Path, text: &str) -> Result<()> {
     let context = || format!("failed to write {}", path.display());
     let dir = parent_dir(path);
@@ -68,7 +66,7 @@ pub fn replace_private_text(path: &Path, text: &str) -> Result<()> {
     File::open(dir).and_then(|dir| dir.sync_all()).with_context(context)
 }
 
-/// Gives what root has made to whom another file or folder belongs to.
+/// When run as root, gives `path` the same owner as `other`.
 pub fn chown_like(path: &Path, other: &Path) -> Result<()> {
     if !geteuid().is_root() {
         return Ok(());
@@ -77,12 +75,12 @@ pub fn chown_like(path: &Path, other: &Path) -> Result<()> {
     chown(path, Some(owner.uid()), Some(owner.gid())).with_path(path)
 }
 
-/// The folder that a file is in.
+/// Returns the directory that contains `path`, or `.` for a bare file name.
 pub fn parent_dir(path: &Path) -> &Path {
     path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
-/// A file that root writes gets the owner of the file that it replaces: else the cluster's own user could not read it any more.
+/// When root replaces a file, keeps its owner, so that the cluster's service user can still read it.
 fn keep_owner(file: &File, other: &Path) -> io::Result<()> {
     match other.metadata() {
         Ok(other) if geteuid().is_root() && other.uid() != 0 => {

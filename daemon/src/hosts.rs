@@ -1,14 +1,13 @@
-//! Addresses of this machine, as operators give them: in numbers, or by a host's name.
+//! Resolves the local addresses that operators give as IP addresses or host names.
 //!
-//! A name to listen at is resolved at once: one that resolves to no address of this machine is an error, and so is one that stands for a loopback address alone. But
-//! where that is the machine's own name, as in Debian's `/etc/hosts`, services that ask everybody for a proof or a signature listen at all addresses.
+//! A listen name is resolved immediately. It is an error if it resolves to no local address, or only to a loopback address. If the latter is the machine's own name, as in Debian's `/etc/hosts`, services that authenticate all peers listen on all addresses instead.
 
 use anyhow::{Context, Result};
 use std::net::{IpAddr, SocketAddr, TcpListener, ToSocketAddrs};
 use tenfour_rdma::{listen_addresses_for_name, reachable_addresses};
 use tenfour_types::{HostPort, is_host_name};
 
-/// Where to listen.
+/// Resolves a listen address.
 pub fn listen_address(at: &HostPort) -> Result<SocketAddr> {
     match at {
         HostPort::Ip(address) => Ok(*address),
@@ -16,7 +15,7 @@ pub fn listen_address(at: &HostPort) -> Result<SocketAddr> {
     }
 }
 
-/// The same, for a service that others find by the machine's name and that asks them who they are.
+/// Like `listen_address`, for a service that peers reach by the machine's name and that authenticates them.
 pub fn cluster_listen_address(at: &HostPort) -> Result<SocketAddr> {
     match at {
         HostPort::Ip(address) => Ok(*address),
@@ -27,12 +26,12 @@ pub fn cluster_listen_address(at: &HostPort) -> Result<SocketAddr> {
     }
 }
 
-/// The same, from an option of the command line.
+/// Parses and resolves a listen address from the command line.
 pub fn parse_listen_address(text: &str) -> Result<SocketAddr> {
     listen_address(&text.parse()?)
 }
 
-/// An address without a port.
+/// Parses an IP address or a local host name, without a port.
 pub fn parse_ip(text: &str) -> Result<IpAddr> {
     let text = text.trim();
     match text.trim_start_matches('[').trim_end_matches(']').parse() {
@@ -52,7 +51,7 @@ fn resolve(name: &str) -> Result<Vec<IpAddr>> {
     Ok(addresses.map(|address| address.ip()).collect())
 }
 
-/// IPv4 is preferred: not every client speaks IPv6.
+/// Returns the first address that can be bound. Prefers IPv4, since not every client supports IPv6.
 fn first_local(name: &str, mut addresses: Vec<IpAddr>) -> Result<IpAddr> {
     addresses.sort_by_key(IpAddr::is_ipv6);
     let local = addresses.iter().find(|address| TcpListener::bind((**address, 0)).is_ok());

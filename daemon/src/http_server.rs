@@ -12,7 +12,7 @@ use std::time::Duration;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{sleep, timeout};
 
-/// A connection carries one request and lasts at most this long, so that no client can keep others out.
+/// A connection carries one request and lasts at most this long, so that no client can starve others.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(30);
 const CONNECTIONS_MAX: usize = 32;
 /// Pause after a failed `accept(2)`.

@@ -1,4 +1,4 @@
-//! A gateway inside the process of a command: it serves no clients, and can ask the nodes.
+//! An in-process gateway through which admin commands access the nodes. It serves no clients.
 
 use crate::config::ClusterSection;
 use crate::process::shutdown_signal;
@@ -6,7 +6,7 @@ use anyhow::{Result, bail};
 use tenfour_gateway::{Gateway, GatewayConfig};
 use tenfour_rdma::Fabric;
 
-/// A gateway inside this process, which serves nobody: it can ask the nodes.
+/// Starts an in-process gateway that serves no clients.
 pub async fn internal_gateway(section: &ClusterSection, fabric: Fabric) -> Result<Gateway> {
     Ok(Gateway::start(config(section, fabric)?).await?)
 }
@@ -19,8 +19,7 @@ fn config(section: &ClusterSection, fabric: Fabric) -> Result<GatewayConfig> {
     })
 }
 
-/// Does the work with a gateway inside this process, which is ended also when the work fails or is interrupted: what it left
-/// behind would hold back what clients delete.
+/// Runs `work` with an in-process gateway. The gateway is shut down even if `work` fails or is interrupted, because a leftover lease would delay garbage collection.
 pub async fn with_internal_gateway<T>(
     section: &ClusterSection,
     fabric: Fabric,
@@ -29,12 +28,12 @@ pub async fn with_internal_gateway<T>(
     with_gateway(config(section, fabric)?, work).await
 }
 
-/// The same, with a gateway that was configured for it.
+/// Like `with_internal_gateway`, but with a custom configuration.
 pub async fn with_gateway<T>(
     config: GatewayConfig,
     work: impl AsyncFnOnce(&Gateway) -> Result<T>,
 ) -> Result<T> {
-    // A task of its own, so that it listens before there is a gateway.
+    // Spawn the signal listener, so that it is running before the gateway starts.
     let interrupted = tokio::spawn(shutdown_signal(false));
     let gateway = Gateway::start(config).await?;
     let outcome = tokio::select! {

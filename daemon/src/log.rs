@@ -1,9 +1,8 @@
-//! What the programs log: to the standard error, by level and by target.
+//! Logging to standard error, filtered by level and target.
 //!
-//! systemd's journal takes a number in angle brackets at the beginning of a line for its priority (`sd-daemon(3)`). Other
-//! readers do not, so it is written only when standard error is the journal.
+//! The systemd journal reads a number in angle brackets at the start of a line as its priority (`sd-daemon(3)`). That prefix is written only when standard error is the journal.
 //!
-//! Level and format can change while a process runs: what its file says of them counts for more than the environment.
+//! The level and format can change at run time. The configuration file takes precedence over the environment.
 
 use anyhow::{Result, bail};
 use serde::{Deserialize, Serialize};
@@ -24,16 +23,15 @@ use tracing_subscriber::registry::{LookupSpan, Registry, Scope};
 use tracing_subscriber::reload;
 use tracing_subscriber::util::SubscriberInitExt;
 
-/// Says what is logged instead of the default level.
+/// Overrides the default log filter.
 const FILTER_VARIABLE: &str = "TENFOUR_LOG";
-/// Says how lines look, as the option `log_format` does.
+/// Sets the log format, like the `log_format` option.
 const FORMAT_VARIABLE: &str = "TENFOUR_LOG_FORMAT";
-/// The level of servers, which log for whoever looks later.
+/// Default log level of server processes.
 pub const SERVER_DEFAULT_LEVEL: &str = "info";
-/// Libraries whose logs are of use to their authors only: they have these levels unless the variable names them.
+/// Default levels of noisy libraries, unless the filter names them explicitly.
 const LIBRARY_LEVELS: &str = "fjall=warn,lsm_tree=warn,openraft=off,sled=warn,hyper_util=warn";
-/// Never logged. It tells the signature that it expected instead of a wrong one, with which whoever reads the log could act as any user; and it
-/// calls every request that is refused an error.
+/// This target is never logged. On a signature mismatch it logs the expected signature, which would let readers of the log impersonate any user. It also logs every rejected request as an error.
 const SUPPRESSED_TARGET: &str = "s3s";
 
 /// Crates that released versions had, and the crates that hold parts of their code. A filter for the former applies to the latter too.
@@ -52,26 +50,26 @@ const SPLIT_CRATES: &[(&str, &[&str])] = &[
         ],
     ),
 ];
-/// Set by systemd: the device and inode of the stream that leads to the journal.
+/// Set by systemd to the device and inode of the journal stream.
 const JOURNAL: &str = "JOURNAL_STREAM";
 
-/// Changes what is logged.
+/// Handle for replacing the log filter at run time.
 static FILTER: OnceLock<reload::Handle<Targets, Registry>> = OnceLock::new();
 /// Whether lines are JSON.
 static IS_JSON: AtomicBool = AtomicBool::new(false);
 
-/// How lines look.
+/// The format of log lines.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum LogFormat {
-    /// For people.
+    /// Human-readable text.
     Text,
-    /// An object each, for programs.
+    /// One JSON object per line.
     Json,
 }
 
 impl LogFormat {
-    /// From now on.
+    /// Switches this process to this format.
     pub fn set_for_process(self) {
         IS_JSON.store(self == Self::Json, Ordering::Relaxed);
     }
@@ -86,7 +84,7 @@ impl LogFormat {
     }
 }
 
-/// From now on what the options `log_level` and `log_format` say is logged; what they leave out, as the environment says.
+/// Applies the `log_level` and `log_format` options. Unset options fall back to the environment.
 pub fn reconfigure(level: Option<&str>, format: Option<LogFormat>) -> Result<()> {
     let directives = match level {
         Some(level) => filter("log_level", level)?,
@@ -102,7 +100,7 @@ pub fn reconfigure(level: Option<&str>, format: Option<LogFormat>) -> Result<()>
     Ok(())
 }
 
-/// Logs what is of this level or above, unless `TENFOUR_LOG` says something else.
+/// Initializes logging at `level`, unless `TENFOUR_LOG` overrides it.
 pub fn init(level: &str) -> Result<()> {
     let directives = std::env::var(FILTER_VARIABLE).unwrap_or_else(|_| level.to_owned());
     let with_priority = is_journal();
@@ -127,12 +125,12 @@ pub fn init(level: &str) -> Result<()> {
     Ok(())
 }
 
-/// Says something to a person, or to the log that standard error goes to. That it cannot be written is no reason to end.
+/// Writes a message for the user to standard error, bypassing the filter. Write errors are ignored.
 pub fn notice(text: &str) {
     write(Level::INFO, text);
 }
 
-/// The same, of what went wrong.
+/// Like `notice`, at error priority.
 pub fn report_error(text: &str) {
     write(Level::ERROR, text);
 }
@@ -147,14 +145,14 @@ fn write(level: Level, text: &str) {
     let _ = std::io::stderr().write_all(text.as_bytes());
 }
 
-/// Whether standard error leads to the journal. The variable alone does not say so: children inherit it, whatever became of theirs.
+/// Whether standard error is the journal. The variable alone is not enough, because children inherit it even if their standard error is redirected.
 fn is_journal() -> bool {
     let Ok(journal) = std::env::var(JOURNAL) else { return false };
     let stderr_stat = rustix::fs::fstat(std::io::stderr());
     stderr_stat.is_ok_and(|stderr_stat| journal == format!("{}:{}", stderr_stat.st_dev, stderr_stat.st_ino))
 }
 
-/// As `syslog(3)` counts them.
+/// Maps a level to its `syslog(3)` priority.
 fn priority(level: Level) -> u8 {
     match level {
         Level::ERROR => 3,
@@ -164,17 +162,16 @@ fn priority(level: Level) -> u8 {
     }
 }
 
-/// Each line of a text behind its priority.
+/// Prefixes each line with its priority.
 fn with_priority_prefix(level: Level, text: &str) -> String {
     let lines = text.lines().filter(|line| !line.is_empty());
     lines.map(|line| format!("<{}>{line}\n", priority(level))).collect()
 }
 
-/// Events as lines, behind their priority when that is wanted.
+/// Formats events as text or JSON, with an optional priority prefix.
 struct LineFormatter<F> {
     inner: F,
     with_priority: bool,
-    /// Whether they are JSON now.
     is_json: &'static AtomicBool,
 }
 
@@ -207,7 +204,7 @@ where
     }
 }
 
-/// The name of the field that every event has.
+/// Name of the field that holds an event's message.
 const MESSAGE: &str = "message";
 
 /// The fields of an event.
@@ -235,7 +232,7 @@ impl Visit for Fields {
     }
 }
 
-/// Around an event, outermost first: the names of spans, and their fields as a text.
+/// Returns the name and formatted fields of each enclosing span, outermost first.
 fn spans<S, N>(context: &FmtContext<'_, S, N>) -> Vec<Value>
 where
     S: Subscriber + for<'a> LookupSpan<'a>,
@@ -250,10 +247,10 @@ where
     rendered.collect()
 }
 
-/// An event as an object, without the end of its line.
+/// Formats an event as a JSON object, without a trailing newline.
 fn as_json(level: Level, target: &str, mut fields: Map<String, Value>, spans: Vec<Value>) -> String {
     let mut time = String::new();
-    // A String takes everything.
+    // Writing to a `String` cannot fail.
     let _ = SystemTime.format_time(&mut Writer::new(&mut time));
     let message = fields.remove(MESSAGE).unwrap_or_default();
     let mut line = json!({"time": time, "level": level.as_str(), "target": target, MESSAGE: message});
@@ -266,7 +263,7 @@ fn as_json(level: Level, target: &str, mut fields: Map<String, Value>, spans: Ve
     line.to_string()
 }
 
-/// Reads levels, each for everything or for a target, on top of those of the libraries.
+/// Parses `level` and `target=level` directives, which override `LIBRARY_LEVELS`.
 fn filter(option: &str, directives: &str) -> Result<Targets> {
     let (mut filter, mut inherited) = (Targets::new(), Targets::new());
     for part in

@@ -16,15 +16,15 @@ const SYSTEMD_UNIT_DIR: &str = "etc/systemd/system";
 pub struct Mount {
     /// Major and minor number of its device, such as `8:1`.
     pub device: String,
-    /// Where it is mounted.
+    /// The mount point.
     pub point: PathBuf,
-    /// Its kind, such as `ext4`.
+    /// The file system type, such as `ext4`.
     pub kind: String,
-    /// All its options.
+    /// Mount options and superblock options.
     pub options: Vec<String>,
 }
 
-/// All of them, of `/proc/self/mountinfo` (proc_pid_mountinfo(5)).
+/// Parses `/proc/self/mountinfo` (see proc_pid_mountinfo(5)).
 pub fn mounts(root: &Path) -> Vec<Mount> {
     let text = text_of(&root.join("proc/self/mountinfo"));
     let mount = |line: &str| {
@@ -44,14 +44,14 @@ pub fn mounts(root: &Path) -> Vec<Mount> {
     text.lines().filter_map(mount).collect()
 }
 
-/// White space in names is written as `\040` and the like.
+/// Decodes octal escapes such as `\040` in paths.
 fn unescape(text: &str) -> String {
     [("\\040", " "), ("\\011", "\t"), ("\\012", "\n"), ("\\134", "\\")]
         .iter()
         .fold(text.to_owned(), |text, (escaped, plain)| text.replace(escaped, plain))
 }
 
-/// The file system that holds a folder.
+/// Returns the file system that contains `dir`.
 pub fn mount_of<'a>(mounts: &'a [Mount], dir: &Path) -> Option<&'a Mount> {
     // The last mount at a mount point hides the earlier ones.
     mounts
@@ -60,7 +60,7 @@ pub fn mount_of<'a>(mounts: &'a [Mount], dir: &Path) -> Option<&'a Mount> {
         .max_by_key(|mount| mount.point.components().count())
 }
 
-/// The mount point above `dir` that the host declares but has not mounted, and the file that declares it. `mount` holds the folder now.
+/// Returns a mount point above `dir` that is declared but not mounted, and the file that declares it. `mount` is the file system that currently contains `dir`.
 pub fn missing_mount(root: &Path, dir: &Path, mount: &Mount) -> Option<(PathBuf, String)> {
     let fstab = text_of(&root.join("etc/fstab"));
     let entries = fstab.lines().filter(|line| !line.trim_start().starts_with('#'));
@@ -161,7 +161,7 @@ fn under(root: &Path, path: &Path) -> PathBuf {
     root.join(path.strip_prefix("/").unwrap_or(path))
 }
 
-/// An absolute path with the symbolic links in its existing part resolved.
+/// Resolves the symlinks in the existing part of an absolute path.
 fn resolve(root: &Path, path: &Path) -> PathBuf {
     let resolved = path.ancestors().find_map(|above| {
         let real = under(root, above).canonicalize().ok()?;

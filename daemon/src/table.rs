@@ -2,7 +2,7 @@
 
 use tenfour_access::directory::printable;
 
-/// Prints rows under a header, columns aligned: the first to the left, numbers to the right. Control characters are escaped.
+/// Prints an aligned table, with numeric columns other than the first right-aligned. Control characters are escaped.
 pub fn print(header: &[&str], rows: &[Vec<String>]) {
     let escaped = |row: &Vec<String>| row.iter().map(|cell| printable(cell).into_owned()).collect();
     let rows: Vec<Vec<String>> = rows.iter().map(escaped).collect();

@@ -1,13 +1,13 @@
-//! The headers of files in an archive as `tar` reads it (POSIX ustar).
+//! Builds file headers for tar archives (POSIX ustar).
 
 use std::io::{self, ErrorKind};
 
-/// Headers are a block; files are padded to whole ones with zeros, and two blocks of zeros end an archive.
+/// Tar block size. A header is one block, files are zero-padded to whole blocks, and two zero blocks end an archive.
 pub const BLOCK_BYTES: usize = 512;
-/// Longest name that a header has room for.
+/// Maximum length of a file name in a header.
 const NAME_MAX: usize = 100;
 
-/// Of a file of so many bytes and of this time, seconds since 1970.
+/// Builds the header of a file. `time` is in seconds since the Unix epoch.
 pub fn header(name: &str, bytes: usize, time: u64) -> io::Result<[u8; BLOCK_BYTES]> {
     if name.len() > NAME_MAX {
         return Err(io::Error::new(
@@ -23,7 +23,7 @@ pub fn header(name: &str, bytes: usize, time: u64) -> io::Result<[u8; BLOCK_BYTE
     put(116, b"0000000\0");
     put(124, format!("{bytes:011o}\0").as_bytes());
     put(136, format!("{time:011o}\0").as_bytes());
-    // The sum is made with spaces in its own place.
+    // The checksum is computed with its own field filled with spaces.
     put(148, b"        ");
     put(156, b"0");
     put(257, b"ustar\x0000");

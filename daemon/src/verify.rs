@@ -1,4 +1,4 @@
-//! `tenfour admin verify`: has the nodes read and check every shard of every stripe, while clients and nodes go on.
+//! `tenfour admin verify`: makes the nodes read and verify every shard of every stripe, online.
 
 use crate::config::ClusterSection;
 use crate::internal_gateway::with_internal_gateway;
@@ -13,17 +13,17 @@ use tenfour_report::stripes::page;
 use tenfour_types::limits::TOTAL_SHARDS;
 use tenfour_types::{ShardIndex, StripeRow};
 
-/// Stripes that are read and checked before more rows are asked for.
+/// Number of stripe rows fetched and verified per batch.
 const BATCH_STRIPES: u32 = 1024;
 
-/// How many stripes have how many whole shards.
+/// Summary of the number of intact shards per stripe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WidthSummary {
-    /// All stripes.
+    /// Total number of stripes.
     pub stripes: usize,
-    /// Those of which all 14 shards are durable and whole.
+    /// Stripes with all 14 shards durable and intact.
     pub full: usize,
-    /// The fewest whole shards of any stripe (14 when there are none).
+    /// Lowest number of intact shards in any stripe (14 if there are no stripes).
     pub min_intact: usize,
 }
 
@@ -41,7 +41,7 @@ impl WidthSummary {
     }
 }
 
-/// Checks all stripes; an error when one of them lacks a shard.
+/// Verifies all stripes. Fails if any has fewer than 14 intact shards.
 pub async fn run(section: &ClusterSection, fabric: Fabric) -> Result<()> {
     let mut widths = WidthSummary::default();
     with_internal_gateway(section, fabric, async |gateway| {
@@ -64,7 +64,7 @@ pub async fn run(section: &ClusterSection, fabric: Fabric) -> Result<()> {
     Ok(())
 }
 
-/// Has the nodes read and verify every shard of these stripes. Those that are gone since their rows were read are not counted.
+/// Makes the nodes verify every shard of these stripes. Stripes deleted since their rows were read are not counted.
 pub async fn widths(gateway: &Gateway, rows: &[StripeRow]) -> Result<WidthSummary> {
     let mut widths = WidthSummary::default();
     check(gateway, rows, &mut widths).await?;
@@ -77,7 +77,7 @@ async fn check(gateway: &Gateway, rows: &[StripeRow], widths: &mut WidthSummary)
         let intact = gateway.verify(&rows).await;
         let (full, degraded): (Vec<_>, Vec<_>) =
             rows.into_iter().zip(intact).partition(|(_, intact)| *intact == TOTAL_SHARDS);
-        // A shard that is not where its row said may have been moved, or deleted with its object.
+        // A missing shard may have been moved, or deleted with its object, since the row was read.
         let degraded = refresh_rows(gateway.metadata(), degraded).await?;
         let map = gateway.metadata().map();
         let (settled, to_recheck): (Vec<_>, Vec<_>) =
@@ -88,7 +88,7 @@ async fn check(gateway: &Gateway, rows: &[StripeRow], widths: &mut WidthSummary)
     Ok(())
 }
 
-/// Shards of the stripe that are on nodes in service: no reading finds more.
+/// Number of the stripe's shards on nodes that are up: the most that a recheck can find.
 fn reachable_shards(map: &ClusterMap, row: &StripeRow) -> usize {
     let is_up = |node| map.nodes.get(&node).is_some_and(|node| node.state == NodeState::Up);
     let is_reachable =
@@ -96,7 +96,7 @@ fn reachable_shards(map: &ClusterMap, row: &StripeRow) -> usize {
     ShardIndex::all().filter(is_reachable).count()
 }
 
-/// The rows by the newest state of the cluster, without those that are gone, each with its number of whole shards.
+/// Refreshes the rows' placement and drops deleted stripes, keeping each row's count of intact shards.
 async fn refresh_rows(metadata: &Metadata, rows: Vec<(StripeRow, usize)>) -> Result<Vec<(StripeRow, usize)>> {
     let mut refreshed = Vec::new();
     for rows in rows.chunk_by(|(one, _), (next, _)| one.id.meta_group == next.id.meta_group) {

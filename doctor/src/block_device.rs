@@ -1,9 +1,9 @@
-//! Finds the disk below a mounted file system.
+//! Finds the block device that backs a mounted file system.
 
 use super::root::HostRoot;
 use tenfour_daemon::mounts::Mount;
 
-/// The disk below a mounted file system, and the part of it that is mounted; `None` where no single disk is.
+/// Returns the disk and partition that back `mount`, or `None` if it is not backed by a single disk.
 pub fn disk_of(root: &HostRoot, mount: &Mount) -> Option<BlockDevice> {
     let partition = root.path(format!("sys/dev/block/{}", mount.device)).canonicalize().ok()?;
     let device =
@@ -16,8 +16,8 @@ pub fn disk_of(root: &HostRoot, mount: &Mount) -> Option<BlockDevice> {
 pub struct BlockDevice {
     /// Such as `sda`.
     pub name: String,
-    /// The folder of what is mounted.
+    /// The sysfs directory of the mounted partition.
     pub partition: HostRoot,
-    /// That of the whole disk.
+    /// The sysfs directory of the whole disk.
     pub device: HostRoot,
 }

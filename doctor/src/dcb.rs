@@ -1,6 +1,6 @@
-//! What a network card does with the classes of traffic: asked of the kernel over netlink, as `dcb pfc show` and `dcb app show` do.
+//! Queries a NIC's DCB traffic class settings over netlink, like `dcb pfc show` and `dcb app show`.
 //!
-//! Numbers and structures are those of the kernel's include/uapi/linux/dcbnl.h and rtnetlink.h.
+//! Constants and structures are from the kernel's include/uapi/linux/dcbnl.h and rtnetlink.h.
 
 use rustix::net::sockopt::{Timeout, set_socket_timeout};
 use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, recv, send, socket_with};
@@ -18,24 +18,24 @@ const DCB_ATTR_IEEE_PFC: u16 = 2;
 const DCB_ATTR_IEEE_APP_TABLE: u16 = 3;
 const DCB_ATTR_IEEE_APP: u16 = 1;
 const IEEE_8021QAZ_APP_SEL_DSCP: u8 = 5;
-/// Of a message, then of what is said of DCB.
+/// Size of `nlmsghdr`, which is followed by `dcbmsg`.
 const NETLINK_HEADER_BYTES: usize = 16;
 const DCB_HEADER_BYTES: usize = 4;
-/// The kernel answers at once.
+/// Only a safeguard: the kernel responds immediately.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What an interface does.
+/// The DCB settings and counters of an interface.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
 pub struct TrafficClasses {
-    /// Priorities that are paused instead of dropped, a bit each; `None` where the driver does not tell.
+    /// Bitmask of the priorities with PFC enabled; `None` if the driver does not report it.
     pub pfc_priorities: Option<u8>,
-    /// Pauses that were sent and received, for each priority.
+    /// Pause frames sent and received, per priority.
     pub pauses: [(u64, u64); 8],
-    /// The priority of packets with a DSCP. While there is none, cards go by the priority of a VLAN alone.
+    /// Maps DSCP values to priorities. If empty, the NIC uses only the VLAN priority.
     pub priority_of_dscp: BTreeMap<u8, u8>,
 }
 
-/// Asks for them.
+/// Queries the kernel for the traffic classes of `interface`.
 pub fn classes_of(interface: &str) -> io::Result<TrafficClasses> {
     let socket = socket_with(AddressFamily::NETLINK, SocketType::RAW, SocketFlags::CLOEXEC, None)?;
     set_socket_timeout(&socket, Timeout::Recv, Some(RESPONSE_TIMEOUT))?;
@@ -57,7 +57,7 @@ fn request(interface: &str) -> Vec<u8> {
     message
 }
 
-/// Length and kind, then the value; each begins at a multiple of 4.
+/// Encodes a netlink attribute: length, type and value, padded to a multiple of 4 bytes.
 fn attribute(kind: u16, value: &[u8]) -> Vec<u8> {
     let length = (4 + value.len()) as u16;
     let mut bytes = [&length.to_ne_bytes()[..], &kind.to_ne_bytes(), value].concat();
@@ -88,7 +88,7 @@ fn parse_response(response: &[u8]) -> io::Result<TrafficClasses> {
     Ok(classes)
 }
 
-/// `struct ieee_pfc`: priorities at 1, then counts of 8 bytes, from 8 on of pauses that were sent, from 72 on of those that came.
+/// Parses `struct ieee_pfc`: the priority mask at offset 1, and 8-byte counters of pause frames sent (offset 8) and received (offset 72).
 fn read_pauses(value: &[u8], classes: &mut TrafficClasses) -> Option<()> {
     classes.pfc_priorities = Some(*value.get(1)?);
     let count = |at: usize| Some(u64::from_ne_bytes(*value.get(at..)?.first_chunk()?));
@@ -98,7 +98,7 @@ fn read_pauses(value: &[u8], classes: &mut TrafficClasses) -> Option<()> {
     Some(())
 }
 
-/// `struct dcb_app`: what is looked at, the priority, and of what.
+/// Parses `struct dcb_app` entries: selector, priority and protocol (here the DSCP value).
 fn read_priorities(table: &[u8], classes: &mut TrafficClasses) {
     for (_, entry) in attributes(table).filter(|(kind, _)| *kind == DCB_ATTR_IEEE_APP) {
         if let ([IEEE_8021QAZ_APP_SEL_DSCP, priority, ..], Some(dscp)) = (entry, u16_at(entry, 2)) {
@@ -116,7 +116,7 @@ fn attributes(mut bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
         let (length, kind) = (usize::from(u16_at(bytes, 0)?), u16_at(bytes, 2)?);
         let value = bytes.get(4..length)?;
         bytes = bytes.get(length.next_multiple_of(4)..).unwrap_or_default();
-        // The two highest bits tell how it is written.
+        // The top two bits of the type are encoding flags.
         Some((kind & 0x3fff, value))
     })
 }
@@ -162,7 +162,7 @@ mod tests {
         assert!(parse_response(&[0; 7]).is_err());
     }
 
-    /// The loopback device has no classes of traffic, and the kernel says so.
+    /// The loopback device does not support DCB, so a well-formed request gets a specific error.
     #[test]
     fn kernel_accepts_the_request() {
         let error = classes_of("lo").unwrap_err().raw_os_error();

@@ -1,14 +1,13 @@
-//! The ports of this host's RDMA devices, as the fabric sees them too.
+//! Lists the ports of this host's RDMA devices, using the same code as the fabric.
 
 use super::root::HostRoot;
 pub use tenfour_rdma::{Port, PortKind as Kind};
 
-/// All of them.
 pub fn ports(root: &HostRoot) -> Vec<Port> {
     tenfour_rdma::ports(&root.path(""))
 }
 
-/// A card that is as it should be, at 10.0.0.4, for tests to spoil.
+/// Sysfs files of a correctly configured card at 10.0.0.4. Tests override single files to inject faults.
 #[cfg(test)]
 pub const HEALTHY: &[(&str, &str)] = &[
     ("sys/class/infiniband_verbs/abi_version", "6"),

@@ -1,4 +1,4 @@
-//! The folders of nodes and metadata replicas: whether their disks are mounted, each for itself, with room, and keep what was flushed.
+//! Checks the directories of nodes and metadata replicas: that their disks are mounted and not shared, have free space, and make flushed writes durable.
 
 use super::block_device::disk_of;
 use super::finding::Finding;
@@ -15,16 +15,15 @@ use tenfour_node::store::SUPERBLOCK;
 use tenfour_report::units::ByteSize;
 
 const TOPIC: &str = "disks";
-/// With less, a metadata replica soon cannot note anything.
+/// With less free space, a metadata replica will soon fail to write.
 const METADATA_BYTES_MIN: u64 = 1 << 30;
-/// File systems that are no disk of this host.
 const NETWORK_FILE_SYSTEMS: [&str; 6] = ["nfs", "nfs4", "cifs", "fuse", "ceph", "9p"];
 
-/// All of that.
+/// Runs all disk checks.
 pub fn check(root: &HostRoot, configured: &HostConfig) -> Vec<Finding> {
     let mounts = mounts(&root.path("/"));
     let mut findings = Vec::new();
-    // Folders of nodes' disks by the file system that they are on, and what was looked at.
+    // Node directories by mount point, and the mounts that were already checked.
     let mut shared: BTreeMap<&Path, Vec<String>> = BTreeMap::new();
     let mut seen: Vec<&Mount> = Vec::new();
     for role in &configured.roles {
@@ -63,7 +62,7 @@ pub fn check(root: &HostRoot, configured: &HostConfig) -> Vec<Finding> {
     findings
 }
 
-/// A disk that is not mounted leaves its folder to the system's. What the node looks at when it starts is looked at here too: the capacity.
+/// Detects an unmounted disk, whose directory would end up on the system disk. Includes the capacity check that a node makes at startup.
 fn check_mounted(root: &HostRoot, disk: &Disk, mount: &Mount) -> Option<Finding> {
     let shown = disk.dir.display();
     if let Some((point, source)) = missing_mount(&root.path("/"), &disk.dir, mount) {
@@ -98,7 +97,7 @@ fn check_dir(root: &HostRoot, role: &Role, disk: &Disk, mount: &Mount) -> Vec<Fi
         users.lines().find_map(|line| line.strip_prefix("tenfour:")?.split(':').nth(1)?.parse::<u32>().ok())
     });
     match path.metadata() {
-        // Where there is no such user, another one runs the processes.
+        // If the user `tenfour` does not exist, the processes run as another user.
         Err(error)
             if error.kind() == ErrorKind::NotFound
                 && user.is_some()
@@ -151,7 +150,7 @@ fn parent_of(dir: &Path) -> &Path {
     dir.parent().unwrap_or(dir)
 }
 
-/// The file system, and the disk below it.
+/// Checks a file system and its underlying disk.
 fn check_mount(root: &HostRoot, mount: &Mount) -> Vec<Finding> {
     let (point, mut findings) = (mount.point.display(), Vec::new());
     let has = |option: &str| mount.options.iter().any(|known| known == option);
@@ -183,7 +182,7 @@ fn check_mount(root: &HostRoot, mount: &Mount) -> Vec<Finding> {
         return findings;
     };
     let name = &disk.name;
-    // Documentation/ABI/stable/sysfs-block: `write_cache` is what the kernel believes, and it sends no flushes to a disk that writes through.
+    // Documentation/ABI/stable/sysfs-block: `write_cache` is the kernel's view of the disk, and it sends no flushes if that is write-through.
     let kernel_cache = disk.device.text("queue/write_cache").unwrap_or_default();
     let scsi = disk.device.names("device/scsi_disk").into_iter().next();
     let device_cache =
@@ -244,7 +243,7 @@ mod tests {
         30 28 8:1 / /mnt/disk-1 rw,noatime - ext4 /dev/sda1 rw\n\
         31 28 8:1 / /mnt/disk-2 rw,noatime - ext4 /dev/sda1 rw,nobarrier\n";
 
-    /// A node with these folders, and a metadata replica, all on `sda1` but for those below `/srv`.
+    /// Checks a node with these directories and a metadata replica. All are on `sda1`, except those under `/srv`.
     fn run_checks(files: &[(&str, &str)], dirs: &[&str], capacity: u64) -> Vec<Finding> {
         let disk = [
             ("proc/self/mountinfo", MOUNTS),

@@ -1,31 +1,30 @@
-//! What a check has found: a sentence, how bad it is, and the commands that mend it.
+//! The result of a check: a description, a severity, and the commands that fix it.
 
 use serde::Serialize;
 
-/// How bad it is, the worst first.
+/// Severity of a finding, worst first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Severity {
-    /// It does not work like this.
+    /// Fatal: the cluster will not work.
     Stops,
-    /// It works, but slower or less safely than it could.
+    /// The cluster works, but is slower or less safe than it could be.
     Warning,
-    /// It could not be looked at.
+    /// The check could not be run.
     Unseen,
-    /// It is as it should be.
+    /// The check passed.
     Well,
 }
 
-/// One of them.
+/// The result of one check.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 pub struct Finding {
-    /// How bad it is.
     pub verdict: Severity,
-    /// What it is about, in a word.
+    /// One-word topic, such as `disks`.
     pub about: &'static str,
-    /// The sentence.
+    /// One-sentence description.
     pub text: String,
-    /// What mends it, run as root.
+    /// Commands that fix the problem, to be run as root.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub commands: Vec<String>,
 }
@@ -35,39 +34,35 @@ impl Finding {
         Self { verdict, about, text: text.into(), commands: Vec::new() }
     }
 
-    /// It does not work like this.
     pub fn fatal(about: &'static str, text: impl Into<String>) -> Self {
         Self::new(Severity::Stops, about, text)
     }
 
-    /// It works, but slower or less safely than it could.
     pub fn warning(about: &'static str, text: impl Into<String>) -> Self {
         Self::new(Severity::Warning, about, text)
     }
 
-    /// It could not be looked at.
     pub fn unchecked(about: &'static str, text: impl Into<String>) -> Self {
         Self::new(Severity::Unseen, about, text)
     }
 
-    /// It is as it should be.
     pub fn ok(about: &'static str, text: impl Into<String>) -> Self {
         Self::new(Severity::Well, about, text)
     }
 
-    /// The same, where something else does what does not work.
+    /// Turns a fatal finding into a warning, for when there is a fallback.
     pub fn downgrade_to_warning(self) -> Self {
         Self { verdict: self.verdict.max(Severity::Warning), ..self }
     }
 
-    /// Adds a command that mends it.
+    /// Adds a command that fixes the problem.
     pub fn with_fix(mut self, command: impl Into<String>) -> Self {
         self.commands.push(command.into());
         self
     }
 }
 
-/// Tests look for what a sentence begins with.
+/// Returns the first finding whose text starts with `prefix`, or panics.
 #[cfg(test)]
 pub fn find_by_prefix<'a>(findings: &'a [Finding], prefix: &str) -> &'a Finding {
     let found = findings.iter().find(|finding| finding.text.starts_with(prefix));

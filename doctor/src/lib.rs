@@ -1,6 +1,6 @@
-//! `tenfour doctor`: what is wrong with a host, or with the path between two, before a cluster runs there over RDMA.
+//! `tenfour doctor`: checks a host, or the network path between two hosts, before a cluster runs on them over RDMA.
 //!
-//! Each check reads files below a [`HostRoot`] and gives [`Finding`]s; none changes anything. What cannot be seen is said too.
+//! Each check reads files under a [`HostRoot`] and returns [`Finding`]s; none changes anything. Checks that cannot be run are reported too.
 
 mod block_device;
 mod dcb;
@@ -60,7 +60,7 @@ pub struct DoctorArguments {
     root: PathBuf,
 }
 
-/// Looks, says what it found, and fails if that stops a cluster.
+/// Runs the checks and prints the findings. Fails if one is fatal, or, with `--strict`, a warning.
 pub async fn run(arguments: DoctorArguments) -> Result<()> {
     let root = HostRoot::new(&arguments.root);
     let read = HostConfig::read(arguments.config.as_deref(), arguments.host.as_deref());
@@ -90,7 +90,7 @@ pub async fn run(arguments: DoctorArguments) -> Result<()> {
     if findings.iter().any(|finding| finding.verdict <= worst) { Err(CheckFailed.into()) } else { Ok(()) }
 }
 
-/// What is in /etc/tenfour and cannot be read: others than the cluster's own user may not. What else is wrong with it keeps the processes from starting.
+/// Reports a failure to load the files in /etc/tenfour. A permission error is expected for users other than the cluster's own; any other error would keep the processes from starting.
 fn config_error_finding(error: &anyhow::Error) -> Finding {
     let mut causes = error.chain().filter_map(|cause| cause.downcast_ref::<io::Error>());
     let text = format!("{error:#}");
@@ -100,7 +100,7 @@ fn config_error_finding(error: &anyhow::Error) -> Finding {
     }
 }
 
-/// All checks of one host; `ask` gives what a network interface does with classes of traffic.
+/// Runs all checks of one host. `query_classes` returns a network interface's DCB settings.
 fn run_checks(
     root: &HostRoot,
     configured: &HostConfig,
@@ -119,7 +119,7 @@ fn run_checks(
     all.extend(ports::check(root, configured, &processes));
     all.extend(disks::check(root, configured));
     all.extend(system::check(root, &processes));
-    // A disk with two partitions is looked at twice.
+    // Deduplicate: a disk with two partitions is checked twice.
     let mut findings: Vec<Finding> = Vec::new();
     for finding in all {
         if !findings.contains(&finding) {
@@ -157,7 +157,7 @@ fn as_text(findings: &[Finding]) -> String {
     format!("{text}\n{summary}; {unchecked} checks could not be run")
 }
 
-/// A script, with the sentences as comments.
+/// Formats the fixes as a shell script, with the findings as comments.
 fn as_commands(findings: &[Finding]) -> String {
     let bad = findings.iter().filter(|finding| finding.verdict <= Severity::Warning);
     let lines = bad.map(|finding| {
@@ -185,7 +185,7 @@ mod tests {
     const CONFIGURATION: &str = "id = 1\nlisten = ['10.0.0.4:9201']\n[[target]]\nid = 1\nfolder = '/mnt/disk-1/tenfour'\ncapacity = '1MiB'\n\
                                  [cluster]\nid = '00'\nkey_file = 'k'\nmetadata = []\n";
 
-    /// Mistakes of every kind, on a host with a card.
+    /// A host with an RDMA card and every kind of misconfiguration.
     #[test]
     fn misconfigured_host_is_detected() {
         let mistakes = [
@@ -249,7 +249,7 @@ mod tests {
         );
     }
 
-    /// A folder that holds nothing is a host that tells nothing.
+    /// An empty root simulates a host on which nothing can be read.
     #[test]
     fn unavailable_checks_are_reported() {
         let (_dir, root) = fake_host(&[]);
@@ -262,7 +262,7 @@ mod tests {
         assert!(as_text(&[]).contains("no problems found"));
     }
 
-    /// Whatever machine this is.
+    /// Must pass on any machine, so it asserts little.
     #[test]
     fn checks_run_on_this_machine() {
         let findings = run_checks(&HostRoot::new("/"), &HostConfig::default(), dcb::classes_of);

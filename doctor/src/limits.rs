@@ -1,4 +1,4 @@
-//! What the kernel lets the processes have: locked memory, open files, huge pages, and memory at all.
+//! Checks resource limits: locked memory, open files, huge pages and total memory.
 
 use super::finding::Finding;
 use super::processes::Process;
@@ -7,15 +7,14 @@ use super::root::HostRoot;
 use tenfour_report::units::ByteSize;
 
 const TOPIC: &str = "limits";
-/// The bit of `CAP_IPC_LOCK`: who has it may lock all memory.
+/// Bit number of `CAP_IPC_LOCK`, which exempts a process from the memlock limit.
 const CAP_IPC_LOCK: u32 = 14;
-/// What systemd gives a service that does not ask for more (systemd.exec(5), systemd-system.conf(5)).
+/// systemd's default limits for a service (systemd.exec(5), systemd-system.conf(5)).
 const SYSTEMD_DEFAULT_MEMLOCK: u64 = 8 << 20;
 const SYSTEMD_DEFAULT_NOFILE: u64 = 524_288;
-/// Where the service's file may be.
+/// Directories searched for the unit file.
 const UNIT_DIRS: [&str; 3] = ["etc/systemd/system", "usr/local/lib/systemd/system", "usr/lib/systemd/system"];
 
-/// The limits of a process.
 #[derive(Clone, Copy, Debug)]
 struct Limits {
     memlock: u64,
@@ -23,18 +22,18 @@ struct Limits {
     source: LimitSource,
 }
 
-/// Who sets them.
+/// Where the limits come from, which determines how to raise them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum LimitSource {
-    /// The process runs, and systemd has started it.
+    /// A running process started by systemd.
     Process,
-    /// It does not run yet, and systemd is to start it.
+    /// The systemd unit of a process that is not running yet.
     Service,
-    /// Whoever starts it by hand, as this program was.
+    /// The shell, for a process that is started manually.
     Shell,
 }
 
-/// All of that. Memory is locked where there is an RDMA device.
+/// Runs all limit checks. The memlock limit matters only if there is an RDMA device.
 pub fn check(
     root: &HostRoot,
     configured: &HostConfig,
@@ -74,12 +73,12 @@ fn limits_of(root: &HostRoot, role: &Role, processes: &[Process]) -> Option<Limi
 
 fn process_limits(root: &HostRoot, id: &str, source: LimitSource) -> Option<Limits> {
     let text = root.text(format!("proc/{id}/limits"))?;
-    // Soft limit, hard limit and unit follow the name.
+    // The columns after the name are soft limit, hard limit and unit.
     let limit = |name: &str, column: usize| {
         let line = text.lines().find_map(|line| line.strip_prefix(name))?;
         parse_limit(line.split_whitespace().nth(column)?)
     };
-    // A process raises the number of its files by itself.
+    // Use the hard limit for open files: each process raises its own soft limit.
     Some(Limits { memlock: limit("Max locked memory", 0)?, nofile: limit("Max open files", 1)?, source })
 }
 
@@ -90,7 +89,7 @@ fn has_ipc_lock(root: &HostRoot, id: &str) -> bool {
     capabilities.is_some_and(|capabilities| capabilities >> CAP_IPC_LOCK & 1 == 1)
 }
 
-/// As the unit says, and the files that add to it.
+/// Reads the limits from the systemd unit and its drop-in files.
 fn service_limits(root: &HostRoot, role: &str) -> Option<Limits> {
     let unit_names = ["tenfour@.service".to_owned(), format!("tenfour@{role}.service")];
     let unit = UNIT_DIRS.iter().find_map(|dir| root.text(format!("{dir}/{}", unit_names[0])))?;
@@ -130,7 +129,7 @@ fn parse_limit(text: &str) -> Option<u64> {
     digits.parse::<u64>().ok()?.checked_mul(1 << shift)
 }
 
-/// A process that is not told to use an RDMA device goes on without it.
+/// A low limit is only a warning unless RDMA is required, since the process falls back to another transport.
 fn check_memlock(role: &Role, limits: Limits, needs_rdma: bool) -> Option<Finding> {
     let Role { name, registered, .. } = *role;
     let text = format!(
@@ -156,12 +155,12 @@ fn check_nofile(role: &Role, limits: Limits) -> Finding {
     with_limit_fix(Finding::warning(TOPIC, text), limits.source, "LimitNOFILE", "nofile", name)
 }
 
-/// With the commands that lift a limit.
+/// Adds the commands that raise a limit.
 fn with_limit_fix(finding: Finding, source: LimitSource, option: &str, kind: &str, role: &str) -> Finding {
     let shell = format!(
         "echo 'tenfour - {kind} {}' >> /etc/security/limits.d/tenfour.conf",
         match kind {
-            // More than `fs.nr_open` is refused, and with it every login.
+            // A value above `fs.nr_open` is rejected, which would break every login.
             "nofile" => "524288",
             _ => "unlimited",
         }
@@ -187,7 +186,7 @@ fn check_huge_pages(root: &HostRoot, configured: &HostConfig, has_device: bool) 
         let text = format!("{} of huge pages are reserved for registered memory", ByteSize(free));
         return Some(Finding::ok(TOPIC, text));
     }
-    // Documentation/admin-guide/mm/transhuge.rst of the kernel: `advise` is what registered memory asks for.
+    // Registered memory requests huge pages with `madvise`, so `advise` suffices (kernel: Documentation/admin-guide/mm/transhuge.rst).
     let file = "sys/kernel/mm/transparent_hugepage/shmem_enabled";
     let Some(mode) = root.text(file) else {
         return Some(Finding::unchecked(

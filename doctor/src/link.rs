@@ -1,4 +1,4 @@
-//! RDMA devices: drivers, links, packet sizes, GIDs, and the slot that a card is in.
+//! Checks RDMA devices: drivers, link state, MTU, GIDs and PCIe slots.
 
 use super::devices::{Kind, Port};
 use super::finding::Finding;
@@ -8,12 +8,12 @@ use std::net::IpAddr;
 use tenfour_types::HostPort;
 
 const TOPIC: &str = "link";
-/// What lets packets carry 4 KiB: `iboe_get_mtu` of the kernel (include/rdma/ib_addr.h) takes 96 bytes for headers.
+/// Smallest MTU that allows 4 KiB RDMA payloads: the kernel's `iboe_get_mtu` (include/rdma/ib_addr.h) reserves 96 bytes for headers.
 pub const MTU_MIN: u64 = 4096 + 96;
-/// A little more, which is what the manual says.
+/// `MTU_MIN` rounded up, as in the manual.
 const MTU_RECOMMENDED: u64 = 4200;
 
-/// All of that. While a cluster may go by TCP, nothing of it stops one.
+/// Runs all link checks. No finding is fatal if the cluster may fall back to TCP.
 pub fn check(root: &HostRoot, ports: &[Port], configured: &HostConfig) -> Vec<Finding> {
     if ports.is_empty() {
         return vec![report_no_device(root, configured.needs_rdma)];
@@ -24,7 +24,7 @@ pub fn check(root: &HostRoot, ports: &[Port], configured: &HostConfig) -> Vec<Fi
             "this host has RDMA devices, but this binary was built without `verbs` and cannot use them";
         findings.push(Finding::warning(TOPIC, text).with_fix("cargo build --release --features verbs"));
     }
-    // The libraries look for these files.
+    // The RDMA libraries need these files to find devices.
     for (file, module) in
         [("sys/class/infiniband_verbs/abi_version", "ib_uverbs"), ("sys/class/misc/rdma_cm", "rdma_ucm")]
     {
@@ -51,7 +51,7 @@ pub fn check(root: &HostRoot, ports: &[Port], configured: &HostConfig) -> Vec<Fi
     findings.into_iter().map(adjust_severity).collect()
 }
 
-/// Devices of NVIDIA's (Mellanox's) cards need a driver that not every system loads by itself.
+/// Reports that there is no RDMA device. NVIDIA (Mellanox) cards need a driver that some systems do not load automatically.
 fn report_no_device(root: &HostRoot, is_needed: bool) -> Finding {
     let is_card = |address: &String| {
         let text =
@@ -148,7 +148,7 @@ fn check_gids(root: &HostRoot, port: &Port) -> Vec<Finding> {
             Finding::fatal(TOPIC, text).with_fix(format!("ip address add ADDRESS/BITS dev {interface}")),
         );
     }
-    // Where somebody made this folder, connections go by it.
+    // If this configfs directory was created, it sets the RoCE version of new connections.
     let mode = format!("sys/kernel/config/rdma_cm/{}/ports/{}/default_roce_mode", port.device, port.number());
     if root.text(&mode).is_some_and(|mode| mode.ends_with("v1")) {
         let text = format!("connections from {name} default to RoCE v1, which is not routable");
@@ -175,7 +175,7 @@ fn check_pcie_slot(root: &HostRoot, port: &Port) -> Option<Finding> {
     Some(Finding::warning(TOPIC, text))
 }
 
-/// A node or gateway is reached over RDMA only at addresses of the devices.
+/// A node or gateway is reachable over RDMA only on an RDMA device's address.
 fn check_listen_addresses(ports: &[Port], configured: &HostConfig) -> Vec<Finding> {
     let rdma_addresses: Vec<IpAddr> = ports.iter().flat_map(Port::addresses).collect();
     if rdma_addresses.is_empty() || ports.iter().any(|port| port.kind != Kind::Roce) {

@@ -1,4 +1,4 @@
-//! Whether RoCE's packets are in a class of traffic that is paused instead of dropped: trust mode, DSCP, PFC and ECN, and what was lost.
+//! Checks that RoCE traffic is in a lossless class: trust mode, DSCP, PFC, ECN, and packet loss counters.
 
 use super::dcb::TrafficClasses;
 use super::devices::{Kind, Port};
@@ -7,13 +7,13 @@ use super::root::HostRoot;
 use std::io;
 
 const TOPIC: &str = "lossless";
-/// Where the vendors' guides put RDMA (docs/operations/rdma.md).
+/// The priority that vendors' guides use for RDMA (docs/operations/rdma.md).
 const PRIORITY_RECOMMENDED: u8 = 3;
-/// What cards (kernel: drivers/infiniband/hw/mlx5/counters.c) and Soft-RoCE (sw/rxe/rxe_hw_counters.c) call packets that did not arrive.
+/// Packet loss counters of mlx5 (kernel: drivers/infiniband/hw/mlx5/counters.c) and Soft-RoCE (sw/rxe/rxe_hw_counters.c).
 const LOSS_COUNTERS: [&str; 5] =
     ["out_of_sequence", "packet_seq_err", "local_ack_timeout_err", "out_of_seq_request", "rcvd_seq_err"];
 
-/// All of that; `ask` gives what an interface does with classes.
+/// Runs all checks. `query_classes` returns an interface's DCB settings.
 pub fn check(
     root: &HostRoot,
     ports: &[Port],
@@ -72,8 +72,7 @@ fn check_card(
     dscp: u8,
     classes: io::Result<TrafficClasses>,
 ) -> Vec<Finding> {
-    // NVIDIA's package has a tool of its own, and shows the mode in this file. Else the first DSCP with a priority switches the card over
-    // ("net/mlx5e: Add dcbnl dscp to priority support").
+    // NVIDIA's driver package provides `mlnx_qos`, and shows the trust mode in sysfs. Otherwise, adding the first DSCP mapping switches the card to DSCP trust ("net/mlx5e: Add dcbnl dscp to priority support").
     let has_tool = root.has("usr/bin/mlnx_qos");
     let trust_mode = root.text(format!("sys/class/net/{interface}/qos/trust"));
     let classes = match classes {
@@ -135,7 +134,7 @@ fn check_card(
     findings
 }
 
-/// ECN, where NVIDIA's package shows it (docs.nvidia.com, Explicit Congestion Notification).
+/// Checks ECN, which only NVIDIA's driver package exposes (docs.nvidia.com, Explicit Congestion Notification).
 fn check_ecn(root: &HostRoot, interface: &str, priority: u8) -> Option<Finding> {
     let files =
         ["roce_np", "roce_rp"].map(|end| format!("sys/class/net/{interface}/ecn/{end}/enable/{priority}"));

@@ -1,4 +1,4 @@
-//! What stands between RDMA cards, memory and GPUs: the IOMMU, access control services (ACS), and the drivers for memory of GPUs.
+//! Checks the PCI path between RDMA cards, memory and GPUs: the IOMMU, Access Control Services (ACS), and GPU peer memory drivers.
 
 use super::devices::Port;
 use super::finding::Finding;
@@ -6,16 +6,15 @@ use super::root::HostRoot;
 use std::fs;
 
 const TOPIC: &str = "pci";
-/// Of the kernel's include/uapi/linux/pci_regs.h: where extended capabilities begin, that of ACS, its control register, and the bits that send
-/// what is meant for a neighbour up to the root.
+/// From the kernel's include/uapi/linux/pci_regs.h: the offset of the extended capabilities, the ACS capability id, its control register, and the bits that redirect peer-to-peer traffic to the root complex.
 const EXTENDED_CAPABILITIES_OFFSET: usize = 0x100;
 const ACS: u32 = 0x0d;
 const ACS_CONTROL: usize = 6;
 const ACS_REDIRECT_BITS: u16 = 0x04 | 0x08 | 0x20;
-/// More capabilities than there is room for: the list is a circle.
+/// Bounds the walk of a cyclic capability list: no more fit in the configuration space.
 const CAPABILITIES_MAX: usize = 960;
 
-/// All of that.
+/// Runs all PCI checks.
 pub fn check(root: &HostRoot, ports: &[Port]) -> Vec<Finding> {
     let mut cards: Vec<&Port> = ports.iter().filter(|port| !port.is_software).collect();
     cards.dedup_by_key(|port| &port.device);
@@ -27,7 +26,7 @@ pub fn check(root: &HostRoot, ports: &[Port]) -> Vec<Finding> {
     findings
 }
 
-/// `type` of an IOMMU group (Documentation/ABI/testing/sysfs-kernel-iommu_groups): `identity` lets everything through as it is.
+/// An IOMMU group of type `identity` is in passthrough mode (Documentation/ABI/testing/sysfs-kernel-iommu_groups).
 fn check_iommu(root: &HostRoot, card: &Port) -> Option<Finding> {
     let device = &card.device;
     let Some(kind) = root.text(card.device_sysfs_path("iommu_group/type")) else {
@@ -47,7 +46,7 @@ fn device_attribute(root: &HostRoot, address: &str, name: &str) -> String {
     root.text(format!("sys/bus/pci/devices/{address}/{name}")).unwrap_or_default()
 }
 
-/// From NVIDIA, and a display or 3D controller.
+/// Looks for an NVIDIA display or 3D controller.
 fn has_gpu(root: &HostRoot) -> bool {
     let is_gpu = |address: &String| {
         device_attribute(root, address, "vendor") == "0x10de"
@@ -56,7 +55,7 @@ fn has_gpu(root: &HostRoot) -> bool {
     root.names("sys/bus/pci/devices").iter().any(is_gpu)
 }
 
-/// By one of two ways: DMA-BUF, which the open kernel modules have, or a module of its own (docs.nvidia.com, GPUDirect RDMA).
+/// GPUDirect RDMA needs either DMA-BUF, which NVIDIA's open kernel modules support, or a peer memory module (docs.nvidia.com, GPUDirect RDMA).
 fn check_peer_memory(root: &HostRoot) -> Finding {
     let version = root.text("proc/driver/nvidia/version").unwrap_or_default();
     let module =
@@ -75,7 +74,7 @@ fn check_peer_memory(root: &HostRoot) -> Finding {
     }
 }
 
-/// Bridges that send transfers between a card and a GPU through the processor.
+/// Finds bridges that route transfers between a card and a GPU through the CPU.
 fn check_acs(root: &HostRoot) -> Finding {
     let (mut bridges, mut is_unreadable) = (Vec::new(), false);
     for address in root.names("sys/bus/pci/devices") {
@@ -84,7 +83,7 @@ fn check_acs(root: &HostRoot) -> Finding {
         }
         let registers =
             fs::read(root.path(format!("sys/bus/pci/devices/{address}/config"))).unwrap_or_default();
-        // Others than root see the first 64 bytes.
+        // Non-root users can read only the first 64 bytes.
         is_unreadable |= registers.len() < EXTENDED_CAPABILITIES_OFFSET;
         if acs_control(&registers).is_some_and(|control| control & ACS_REDIRECT_BITS != 0) {
             bridges.push(address);
@@ -138,7 +137,7 @@ mod tests {
     fn run_checks(files: &[(&str, &str)], control: u8) -> Vec<Finding> {
         let (_dir, root) = fake_host(&[HEALTHY, files].concat());
         let mut registers = vec![0; 4096];
-        // Another capability, and then that of ACS at 0x148.
+        // An unrelated capability, followed by ACS at 0x148.
         registers[0x100..0x104].copy_from_slice(&(0x148 << 20 | 1 << 16 | 1u32).to_le_bytes());
         registers[0x148..0x14c].copy_from_slice(&(1 << 16 | ACS).to_le_bytes());
         registers[0x14e] = control;

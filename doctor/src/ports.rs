@@ -1,4 +1,4 @@
-//! Whether each process can have the addresses and ports that it is to listen at.
+//! Checks that each process can bind its configured listen addresses.
 
 use super::finding::Finding;
 use super::processes::{Process, owner_of};
@@ -8,17 +8,17 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use tenfour_types::HostPort;
 
 const TOPIC: &str = "ports";
-/// `TCP_LISTEN`, as `/proc/net/tcp` writes it.
+/// The `TCP_LISTEN` state, as shown in `/proc/net/tcp`.
 const TCP_LISTEN: &str = "0A";
 
-/// A socket that listens.
+/// A listening TCP socket.
 struct Listener {
     address: IpAddr,
     port: u16,
     inode: String,
 }
 
-/// All of them.
+/// Checks every configured listen address.
 pub fn check(root: &HostRoot, configured: &HostConfig, processes: &[Process]) -> Vec<Finding> {
     let (listeners, local_addresses) = (listeners(root), addresses(root));
     let endpoints =
@@ -76,7 +76,7 @@ fn check_endpoint(
                 process.id
             );
             Finding::fatal(TOPIC, text).with_fix(match process.service(root) {
-                // It belongs to one container, and its service to all of them.
+                // docker-proxy serves one container; stopping its service would stop all of them.
                 _ if process.name == "docker-proxy" => format!("docker ps --filter publish={port}"),
                 Some(service) => format!("systemctl disable --now {service}"),
                 None => format!("kill {}", process.id),
@@ -90,7 +90,7 @@ fn listeners(root: &HostRoot) -> Vec<Listener> {
     text.iter().flat_map(|text| text.lines().skip(1)).filter_map(listener).collect()
 }
 
-/// `0: 0100007F:2382 00000000:0000 0A …`, with the inode as the tenth word.
+/// Parses a line such as `0: 0100007F:2382 00000000:0000 0A …`. The inode is the tenth field.
 fn listener(line: &str) -> Option<Listener> {
     let words: Vec<&str> = line.split_whitespace().collect();
     let (address, port) = words.get(1)?.split_once(':')?;
@@ -99,7 +99,7 @@ fn listener(line: &str) -> Option<Listener> {
     (words.get(3) == Some(&TCP_LISTEN)).then_some(Listener { address: address_of(address)?, port, inode })
 }
 
-/// Words of 4 bytes, each as a number of this machine.
+/// Parses an address written as hexadecimal 32-bit words in native byte order.
 fn address_of(text: &str) -> Option<IpAddr> {
     let word = |at: usize| Some(u32::from_str_radix(text.get(at..at + 8)?, 16).ok()?.to_ne_bytes());
     match text.len() {
@@ -112,9 +112,9 @@ fn address_of(text: &str) -> Option<IpAddr> {
     }
 }
 
-/// Addresses of this host; none, where it does not tell.
+/// Returns this host's IP addresses, or none if they cannot be read.
 fn addresses(root: &HostRoot) -> Vec<IpAddr> {
-    // `|-- 10.0.0.4`, and in the line below it `/32 host LOCAL`.
+    // A local address is a line `|-- 10.0.0.4` followed by `/32 host LOCAL`.
     let routes = root.text("proc/net/fib_trie").unwrap_or_default();
     let lines: Vec<&str> = routes.lines().map(str::trim).collect();
     let is_local = |pair: &&[&str]| pair.get(1).is_some_and(|below| below.starts_with("/32 host LOCAL"));

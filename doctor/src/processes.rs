@@ -1,22 +1,20 @@
-//! The processes of this host.
+//! Lists this host's processes from `/proc`.
 
 use super::root::HostRoot;
 use std::fs;
 use std::path::Path;
 
-/// One of them.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Process {
-    /// Its number.
     pub id: u32,
-    /// What its program is called, up to 15 letters of it.
+    /// The executable's name, truncated to 15 characters.
     pub name: String,
-    /// Of tenfour's: `node`, `meta` or another subcommand.
+    /// For a tenfour process, its subcommand, such as `node` or `meta`.
     pub role: Option<String>,
 }
 
 impl Process {
-    /// The system's service that it belongs to, if systemd started it.
+    /// Returns the systemd system service that the process belongs to, if any.
     pub fn service(&self, root: &HostRoot) -> Option<String> {
         let groups = root.text(format!("proc/{}/cgroup", self.id))?;
         let groups = groups.lines().filter(|line| line.contains("/system.slice/"));
@@ -25,7 +23,7 @@ impl Process {
     }
 }
 
-/// All that can be seen.
+/// Returns all visible processes.
 pub fn running(root: &HostRoot) -> Vec<Process> {
     let ids = root.names("proc").into_iter().filter_map(|name| name.parse::<u32>().ok());
     let process = |id: u32| {
@@ -39,7 +37,7 @@ pub fn running(root: &HostRoot) -> Vec<Process> {
     ids.filter_map(process).collect()
 }
 
-/// Which of them has a socket open.
+/// Returns the process that has the socket with this inode open.
 pub fn owner_of(root: &HostRoot, processes: &[Process], inode: &str) -> Option<Process> {
     let socket = format!("socket:[{inode}]");
     let owns_socket = |process: &&Process| {

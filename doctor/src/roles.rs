@@ -1,4 +1,4 @@
-//! What this host is to run, as its configuration says: where each process listens, which disks it has, and what it needs.
+//! Derives from the configuration what this host runs: each process's listen addresses, disks and resource requirements.
 
 use anyhow::Result;
 use std::path::{Path, PathBuf};
@@ -12,42 +12,39 @@ use tenfour_node::RepairConfig;
 use tenfour_rdma::TRAFFIC_CLASS;
 use tenfour_types::HostPort;
 
-/// All of it; nothing, where there is no configuration.
+/// The processes configured for this host; empty if there is no configuration.
 #[derive(Default)]
 pub struct HostConfig {
-    /// What runs here.
     pub roles: Vec<Role>,
-    /// How the cluster is found, and its key.
+    /// The cluster's addresses and key.
     pub cluster: Option<ClusterSection>,
-    /// A process does not start without an RDMA device.
+    /// Whether any process fails to start without an RDMA device.
     pub needs_rdma: bool,
 }
 
-/// A process.
+/// A configured process and its requirements.
 #[derive(Default)]
 pub struct Role {
-    /// As in `tenfour node`.
+    /// The subcommand, such as `node`.
     pub name: &'static str,
-    /// Where it listens, but for sockets.
+    /// Listen addresses, excluding Unix sockets.
     pub endpoints: Vec<ListenEndpoint>,
-    /// Its folders.
     pub disks: Vec<Disk>,
-    /// What it takes of memory by its options.
+    /// Memory that its options allocate, in bytes.
     pub memory: u64,
-    /// What of that an RDMA device locks.
+    /// The part of `memory` that an RDMA device locks.
     pub registered: u64,
-    /// Files that it can have open.
+    /// Number of file descriptors that it may need.
     pub descriptors: u64,
 }
 
-/// An address that a process listens at.
+/// A listen address of a process.
 #[derive(Clone, Debug)]
 pub struct ListenEndpoint {
-    /// The address.
     pub address: HostPort,
-    /// Whether connections over TCP come there.
+    /// Whether it accepts TCP connections.
     pub is_tcp: bool,
-    /// Whether connections over RDMA devices can come there.
+    /// Whether it can accept RDMA connections.
     pub is_rdma: bool,
 }
 
@@ -56,7 +53,7 @@ impl ListenEndpoint {
         Self { address: address.clone(), is_tcp: true, is_rdma: false }
     }
 
-    /// One for shards or RDMA clients; `None` for a socket.
+    /// Parses a fabric endpoint, for shard traffic or RDMA clients. Returns `None` for a Unix socket.
     fn from_fabric(text: &str, fabric: &str) -> Option<Self> {
         let (provider, address) = match text.split_once(':') {
             Some((provider @ ("verbs" | "tcp"), address)) => (provider, address),
@@ -66,7 +63,6 @@ impl ListenEndpoint {
         Some(Self { address, is_tcp: provider != "verbs", is_rdma: provider != "tcp" })
     }
 
-    /// Its port.
     pub fn port(&self) -> u16 {
         match &self.address {
             HostPort::Ip(address) => address.port(),
@@ -75,16 +71,15 @@ impl ListenEndpoint {
     }
 }
 
-/// A folder, and what is to fit into it.
+/// A data directory and its configured capacity.
 pub struct Disk {
-    /// The folder.
     pub dir: PathBuf,
-    /// What it may fill, of a node's disk.
+    /// In bytes; set only for a node's disks.
     pub capacity: Option<u64>,
 }
 
 impl HostConfig {
-    /// From a file, or from those in `/etc/tenfour` if none is named. What the host does not run is left out.
+    /// Reads `file`, or by default the files in `/etc/tenfour`. Skips roles that this host does not run.
     pub fn read(file: Option<&Path>, host: Option<&str>) -> Result<Self> {
         let mut all = Self::default();
         all.add::<MetaFile>(file, host)?;
@@ -112,13 +107,13 @@ impl HostConfig {
         Ok(())
     }
 
-    /// The traffic class of RDMA's packets: DSCP and ECN.
+    /// The traffic class of RDMA packets (DSCP and ECN bits).
     pub fn traffic_class(&self) -> u8 {
         self.cluster.as_ref().and_then(|cluster| cluster.rdma_traffic_class).unwrap_or(TRAFFIC_CLASS)
     }
 }
 
-/// Whether a file tells of this kind of process: one for all hosts may tell of each.
+/// Returns whether `file` can configure this kind of process. A shared file can configure all kinds.
 fn covers<T: ProcessFile>(file: &Path) -> Result<bool> {
     let table = config::read_table(file)?;
     let kind = match () {
@@ -130,14 +125,14 @@ fn covers<T: ProcessFile>(file: &Path) -> Result<bool> {
     Ok(kind == T::ROLE)
 }
 
-/// What a process's file says of its needs.
+/// Extracts a process's requirements from its configuration.
 trait Requirements {
     fn role(&self) -> Role;
     fn cluster(&self) -> &ClusterSection;
     fn needs_rdma(&self) -> bool;
 }
 
-/// Whether one of these places is nowhere without an RDMA device.
+/// Returns whether any of these endpoints is unusable without an RDMA device.
 fn requires_rdma_device(endpoints: &[String]) -> bool {
     endpoints.iter().any(|endpoint| endpoint.starts_with("verbs:") || endpoint.starts_with("auto:"))
 }

@@ -1,37 +1,37 @@
-//! The files by which a host tells of itself: `/proc`, `/sys`, `/etc`, `/run`.
+//! Access to a host's `/proc`, `/sys`, `/etc` and `/run`.
 //!
-//! Every check reads them through this, so that a folder with planted files can stand for a host.
+//! All checks read through this module, so that tests can substitute a directory of fixture files.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// The folder that holds them.
+/// The root directory of the host being checked.
 pub struct HostRoot(PathBuf);
 
 impl HostRoot {
-    /// `/`, or one that stands for it.
+    /// `dir` is `/`, or a directory that mocks it.
     pub fn new(dir: impl Into<PathBuf>) -> Self {
         Self(dir.into())
     }
 
-    /// Where a file of the host is found.
+    /// Resolves a host path under this root.
     pub fn path(&self, path: impl AsRef<Path>) -> PathBuf {
         let path = path.as_ref();
         self.0.join(path.strip_prefix("/").unwrap_or(path))
     }
 
-    /// What a file says, without white space around it; nothing where it cannot be read, or says nothing.
+    /// Returns a file's trimmed contents, or `None` if it is unreadable or empty.
     pub fn text(&self, path: impl AsRef<Path>) -> Option<String> {
         let bytes = fs::read(self.path(path)).ok()?;
         Some(String::from_utf8_lossy(&bytes).trim().to_owned()).filter(|text| !text.is_empty())
     }
 
-    /// The number that a file holds.
+    /// Parses a file's contents as a number.
     pub fn number(&self, path: impl AsRef<Path>) -> Option<u64> {
         self.text(path)?.parse().ok()
     }
 
-    /// What a folder holds, by name.
+    /// Returns the sorted names of a directory's entries.
     pub fn names(&self, dir: impl AsRef<Path>) -> Vec<String> {
         let entries = fs::read_dir(self.path(dir)).into_iter().flatten().flatten();
         let mut names: Vec<_> =
@@ -40,24 +40,23 @@ impl HostRoot {
         names
     }
 
-    /// Whether there is such a file or folder.
     pub fn has(&self, path: impl AsRef<Path>) -> bool {
         self.path(path).exists()
     }
 
-    /// Whether there surely is no such file or folder: others than root may not look everywhere.
+    /// Returns whether the path definitely does not exist. False if that cannot be determined, as for a non-root user without permission.
     pub fn is_absent(&self, path: impl AsRef<Path>) -> bool {
         self.path(path).try_exists().is_ok_and(|exists| !exists)
     }
 
-    /// The kernel's version: 6 and 12 of `6.12.3-amd64`.
+    /// Returns the kernel's major and minor version: `(6, 12)` for `6.12.3-amd64`.
     pub fn kernel(&self) -> Option<(u32, u32)> {
         let release = self.text("proc/sys/kernel/osrelease")?;
         let mut numbers = release.split(|next: char| !next.is_ascii_digit());
         Some((numbers.next()?.parse().ok()?, numbers.next()?.parse().ok()?))
     }
 
-    /// A line of `/proc/meminfo`: bytes, or a number of pages.
+    /// Returns a value from `/proc/meminfo`, in bytes or as a page count.
     pub fn memory(&self, name: &str) -> Option<u64> {
         let text = self.text("proc/meminfo")?;
         let line = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))?;
@@ -67,7 +66,7 @@ impl HostRoot {
     }
 }
 
-/// A host of these files, for tests.
+/// Creates a mock host from `(path, contents)` pairs.
 #[cfg(test)]
 pub fn fake_host(files: &[(&str, &str)]) -> (tempfile::TempDir, HostRoot) {
     let dir = tempfile::tempdir().unwrap();

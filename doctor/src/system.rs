@@ -1,4 +1,4 @@
-//! The kernel and the clock.
+//! Checks the kernel version, io_uring, the clock source and time synchronisation.
 
 use super::finding::Finding;
 use super::processes::Process;
@@ -6,11 +6,10 @@ use super::root::HostRoot;
 
 const KERNEL: &str = "kernel";
 const CLOCK: &str = "clock";
-/// What keeps a clock right; the kernel cuts names after 15 letters.
+/// Process names of time synchronisation daemons; the kernel truncates names to 15 characters.
 const TIME_SERVICES: [&str; 6] = ["chronyd", "ntpd", "openntpd", "ptp4l", "phc2sys", "systemd-timesyn"];
 const CLOCKSOURCE_DIR: &str = "sys/devices/system/clocksource/clocksource0";
 
-/// Both.
 pub fn check(root: &HostRoot, processes: &[Process]) -> Vec<Finding> {
     let mut findings = vec![check_version(root)];
     findings.extend(check_io_uring(root));
@@ -21,14 +20,14 @@ pub fn check(root: &HostRoot, processes: &[Process]) -> Vec<Finding> {
 
 fn check_version(root: &HostRoot) -> Finding {
     match root.kernel() {
-        // `IORING_OP_READ` (io_uring_enter(2)).
+        // `IORING_OP_READ` requires Linux 5.6 (io_uring_enter(2)).
         Some((major, minor)) if (major, minor) < (5, 6) => {
             let text = format!(
                 "Linux {major}.{minor} does not support io_uring reads, so nodes read sequentially: upgrade to 5.6 or later"
             );
             Finding::warning(KERNEL, text)
         }
-        // client/python/README.md tells why.
+        // See client/python/README.md for the reason.
         Some((major, minor)) if (major, minor) < (5, 12) => {
             let text = format!(
                 "Linux {major}.{minor} is supported, but RDMA clients in programs that fork need 5.12"
@@ -40,7 +39,7 @@ fn check_version(root: &HostRoot) -> Finding {
     }
 }
 
-/// Documentation/admin-guide/sysctl/kernel.rst: 1 lets members of `io_uring_group` alone, 2 nobody.
+/// `io_uring_disabled` = 1 restricts io_uring to members of `io_uring_group`; 2 disables it (Documentation/admin-guide/sysctl/kernel.rst).
 fn check_io_uring(root: &HostRoot) -> Option<Finding> {
     if root.kernel()? < (5, 6) {
         return None;
@@ -69,7 +68,7 @@ fn check_io_uring(root: &HostRoot) -> Option<Finding> {
     })
 }
 
-/// The others take a system call, or a microsecond of a slow bus, each time that somebody looks at the clock.
+/// With a slow clock source, each clock read costs a system call, or a microsecond on a slow bus.
 fn check_clock_source(root: &HostRoot) -> Option<Finding> {
     let current = root.text(format!("{CLOCKSOURCE_DIR}/current_clocksource"))?;
     if !["hpet", "acpi_pm", "jiffies"].contains(&current.as_str()) {
@@ -90,7 +89,7 @@ fn check_clock_source(root: &HostRoot) -> Option<Finding> {
 fn check_time_service(root: &HostRoot, processes: &[Process]) -> Finding {
     let running = processes.iter().find(|process| TIME_SERVICES.contains(&process.name.as_str()));
     match running {
-        // systemd-timesyncd.service(8): the file is there once the clock was set by a server.
+        // This file exists once the clock has been synchronised (systemd-timesyncd.service(8)).
         Some(process)
             if process.name == "systemd-timesyn" && !root.has("run/systemd/timesync/synchronized") =>
         {
@@ -98,7 +97,7 @@ fn check_time_service(root: &HostRoot, processes: &[Process]) -> Finding {
             Finding::warning(CLOCK, text).with_fix("timedatectl timesync-status")
         }
         Some(process) => Finding::ok(CLOCK, format!("{} is synchronising the clock", process.name)),
-        // In a container, and where others' processes are hidden, the kernel's are not seen either.
+        // If kthreadd is not visible, this is a container, or other users' processes are hidden.
         None if root.text("proc/2/comm").as_deref() != Some("kthreadd") => Finding::unchecked(
             CLOCK,
             "cannot check whether the clock is synchronised: the host's processes are not visible from here",

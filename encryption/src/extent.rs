@@ -1,14 +1,10 @@
-//! The bytes of an object in one stripe: packages of 64 KiB, each with what authenticates it at its end, so that a range is read without the rest.
+//! Encryption of an extent, the part of an object that is stored in one stripe. It is split into separately authenticated 64 KiB packages, so that a range can be read on its own.
 //!
-//! The extents of a manifest count the object's own bytes, as if nothing were encrypted. What lies in the stripe is longer by [`TRAILER_BYTES`] for
-//! each package: [`stored_bytes`].
+//! Extents in a manifest count plaintext bytes. The stored form is longer by [`TRAILER_BYTES`] per package: see [`stored_bytes`].
 //!
-//! A package opens only where it was sealed: its key is of the object, the stripe and the place in it, and its number is authenticated with it, as
-//! is whether it is the last one. So none can be moved, swapped, left out or brought back from another stripe.
+//! A package decrypts only at the position where it was encrypted. Its key is derived from the object's key, the stripe id and the offset, and its number and a last-package flag are authenticated. Packages therefore cannot be moved, swapped, dropped, or replayed from another stripe.
 //!
-//! Invariant: no nonce is used twice with one key. A key is of one place in one stripe, which is written once. Should an id of a stripe ever be given
-//! out twice all the same (replicas that were put back by copying old folders, a machine that was resumed twice), the nonces still differ: they
-//! begin at a random number each time that an extent is sealed.
+//! Invariant: no nonce is reused with the same key. Each key belongs to one offset of one stripe, which is written once. Even if a stripe id were issued twice (replicas restored from old copies of their directories, or a machine resumed twice), the nonces would differ, because they start at a random value each time an extent is encrypted.
 
 use crate::{DataKey, DecryptError};
 use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
@@ -17,38 +13,38 @@ use std::ops::Range;
 use tenfour_types::bugs::{Bug, is_planted};
 use tenfour_types::{Extent, StripeId};
 
-/// A package as it is stored; the last one of an extent is shorter.
+/// Stored size of a package. The last package of an extent may be shorter.
 pub const PACKAGE_BYTES: usize = 64 << 10;
-/// What stands at its end: the tag that authenticates it, and its nonce.
+/// Size of a package's trailer: the authentication tag and the nonce.
 pub const TRAILER_BYTES: usize = TAG_BYTES + NONCE_LEN;
-/// The object's bytes in it.
+/// Plaintext bytes in a full package.
 pub const PLAIN_BYTES: usize = PACKAGE_BYTES - TRAILER_BYTES;
 
 const TAG_BYTES: usize = 16;
 const CONTEXT: &[u8] = b"tenfour extent v1";
 
-/// What so many bytes of an object take in a stripe.
+/// Returns the stored size of `plain` bytes of plaintext.
 pub const fn stored_bytes(plain: usize) -> usize {
     plain + plain.div_ceil(PLAIN_BYTES) * TRAILER_BYTES
 }
 
-/// How many bytes of an object so much of a stripe takes, at most.
+/// Returns the maximum plaintext size that fits in `stored` bytes.
 pub const fn plain_bytes(stored: usize) -> usize {
     stored / PACKAGE_BYTES * PLAIN_BYTES + (stored % PACKAGE_BYTES).saturating_sub(TRAILER_BYTES)
 }
 
-/// The packages that hold a range of an extent's own bytes.
+/// The packages that cover a plaintext range of an extent.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PackageRange {
-    /// The number of the first.
+    /// Number of the first package.
     pub first: u32,
-    /// Where they lie, from the beginning of the extent in its stripe.
+    /// Byte range of the packages, relative to the start of the stored extent.
     pub stored: Range<usize>,
-    /// What stands before the range in the first.
+    /// Plaintext bytes of the first package that precede the range.
     pub skipped: usize,
 }
 
-/// Finds the packages that hold `range`, which is not empty, of an extent of `bytes` bytes.
+/// Finds the packages that cover the non-empty `range` of an extent with `bytes` bytes of plaintext.
 pub fn covering_packages(range: Range<usize>, bytes: usize) -> PackageRange {
     let first = range.start / PLAIN_BYTES;
     let end = range.end.div_ceil(PLAIN_BYTES) * PACKAGE_BYTES;
@@ -56,36 +52,36 @@ pub fn covering_packages(range: Range<usize>, bytes: usize) -> PackageRange {
     PackageRange { first: first as u32, stored, skipped: range.start - first * PLAIN_BYTES }
 }
 
-/// Encrypts an extent, package after package.
+/// Encrypts an extent, one package at a time.
 pub struct Sealer {
     key: LessSafeKey,
-    /// Of the first package; the others count on from it.
+    /// Nonce of the first package. The others XOR their number into it.
     nonce: [u8; NONCE_LEN],
     next: u32,
 }
 
 impl Sealer {
     /// # Panics
-    /// If the operating system has no random bytes.
-    #[allow(clippy::expect_used)] // Linux has had them since it booted.
+    /// If the operating system's random number generator fails.
+    #[allow(clippy::expect_used)] // The Linux RNG does not fail after boot.
     pub(crate) fn new(key: &DataKey, stripe: StripeId, offset: u32) -> Self {
         let mut nonce = [0; NONCE_LEN];
         getrandom::fill(&mut nonce).expect("failed to get random bytes from the operating system");
         Self { key: derive(key, stripe, offset), nonce, next: 0 }
     }
 
-    /// Encrypts the next package, [`PLAIN_BYTES`] or fewer if it is the last one, and puts it behind what is in `stored`.
+    /// Encrypts the next package and appends it to `stored`. `plain` must have [`PLAIN_BYTES`] bytes, or fewer for the last package.
     pub fn seal(&mut self, plain: &[u8], is_last: bool, stored: &mut Vec<u8>) {
         let start = stored.len();
         stored.resize(start + plain.len() + TRAILER_BYTES, 0);
         self.seal_into(plain, is_last, stored.split_at_mut(start).1);
     }
 
-    /// The same, into a place that is longer by [`TRAILER_BYTES`]: nothing else is ever written there.
+    /// Like `seal`, but writes to `stored`, which must be [`TRAILER_BYTES`] longer than `plain`. Plaintext is never written there.
     ///
     /// # Panics
-    /// If the place has another length, or the package more than 64 GiB.
-    #[allow(clippy::expect_used)] // A package has 64 KiB.
+    /// If `stored` has another length, or the package exceeds 64 GiB.
+    #[allow(clippy::expect_used)] // A package is at most 64 KiB.
     pub fn seal_into(&mut self, plain: &[u8], is_last: bool, stored: &mut [u8]) {
         let mut nonce = self.nonce;
         for (byte, number) in nonce.iter_mut().rev().zip(self.next.to_le_bytes()) {
@@ -101,7 +97,7 @@ impl Sealer {
         result.expect("a package is within AES-GCM's length limit");
     }
 
-    /// All of a short extent, as it is stored.
+    /// Encrypts a whole, short extent, and returns its stored form.
     pub fn seal_all(mut self, plain: &[u8]) -> Vec<u8> {
         let mut stored = Vec::with_capacity(stored_bytes(plain.len()));
         let mut packages = plain.chunks(PLAIN_BYTES).peekable();
@@ -124,11 +120,10 @@ impl Opener {
         Self { key: derive(key, extent.stripe, extent.offset), packages }
     }
 
-    /// Puts the object's bytes of package `number` at the beginning of `plain`, and says how many they are. There has to be room for them:
-    /// [`PLAIN_BYTES`] are always enough.
+    /// Decrypts package `number` into the start of `plain`, and returns the plaintext length. A buffer of [`PLAIN_BYTES`] is always large enough.
     ///
     /// # Errors
-    /// If the package does not open, and then its place is cleared; or if there is no room.
+    /// If authentication fails, in which case the output is zeroed, or if `plain` is too short.
     pub fn open(&self, number: u32, package: &[u8], plain: &mut [u8]) -> Result<usize, DecryptError> {
         let bytes = package.len().checked_sub(TRAILER_BYTES).ok_or(DecryptError)?;
         let plain = plain.get_mut(..bytes).ok_or(DecryptError)?;
@@ -142,7 +137,7 @@ impl Opener {
         let associated_data = Aad::from(aad(number, number + 1 == self.packages));
         let nonce = || Nonce::try_assume_unique_for_key(nonce).map_err(|_| DecryptError);
         if is_planted(Bug::AuthTagIgnored) {
-            // What encrypts also decrypts; it only looks at no tag.
+            // In counter mode, encrypting also decrypts, but without checking the tag.
             let ignored = &mut [0; TAG_BYTES];
             let decrypted =
                 self.key.seal_out_of_place_scatter(nonce()?, associated_data, sealed, bytes, &[], ignored);
@@ -153,21 +148,21 @@ impl Opener {
 }
 
 impl DataKey {
-    /// Encrypts what will lie in a stripe from `offset` on.
+    /// Returns an encryptor for the extent that will be stored at `offset` in `stripe`.
     ///
     /// # Panics
-    /// If the operating system has no random bytes.
+    /// If the operating system's random number generator fails.
     pub fn sealer(&self, stripe: StripeId, offset: u32) -> Sealer {
         Sealer::new(self, stripe, offset)
     }
 
-    /// Decrypts what lies there. The extent's length is that of the object's own bytes.
+    /// Returns a decryptor for `extent`, whose length counts plaintext bytes.
     pub fn opener(&self, extent: &Extent) -> Opener {
         Opener::new(self, extent)
     }
 }
 
-/// The key of what lies at one place of one stripe.
+/// Derives the key for the extent at `offset` in `stripe`.
 #[allow(clippy::expect_used)] // The lengths are constants.
 fn derive(key: &DataKey, stripe: StripeId, offset: u32) -> LessSafeKey {
     let id = if is_planted(Bug::StripeNotAuthenticated) { [0; _] } else { stripe.to_bytes() };
@@ -177,7 +172,7 @@ fn derive(key: &DataKey, stripe: StripeId, offset: u32) -> LessSafeKey {
     LessSafeKey::new(UnboundKey::from(derived))
 }
 
-/// What is authenticated with a package, beside its bytes.
+/// Returns a package's additional authenticated data.
 fn aad(number: u32, is_last: bool) -> [u8; 5] {
     let number = if is_planted(Bug::NumberNotAuthenticated) { 0 } else { number };
     let is_last = is_last && !is_planted(Bug::EndNotAuthenticated);
@@ -198,7 +193,7 @@ mod tests {
         (0..bytes).map(|at| (at.wrapping_mul(2_654_435_761) >> 11) as u8).collect()
     }
 
-    /// A range of an extent, by the packages that cover it.
+    /// Decrypts a range of an extent from the packages that cover it.
     fn read(
         key: &DataKey,
         stored: &[u8],
@@ -221,7 +216,7 @@ mod tests {
         Ok(plain[skipped..skipped + range.len()].to_vec())
     }
 
-    /// Around the borders of packages, or anywhere.
+    /// Generates lengths near package boundaries, and arbitrary ones.
     fn lengths() -> impl Strategy<Value = usize> {
         let border = (1..4_usize, 0..5_usize).prop_map(|(packages, more)| packages * PLAIN_BYTES + more - 2);
         prop_oneof![border, 1..100_usize, 1..4 * PLAIN_BYTES]

@@ -1,6 +1,6 @@
-//! How objects are encrypted: packages of AES-256-GCM, and the keys that wrap their data keys. Neither I/O nor clocks.
+//! Object encryption with AES-256-GCM, and wrapping of data keys. Uses no I/O or clocks.
 //!
-//! Bytes are encrypted before they are erasure-coded, so nodes, scrub and repair never see plain text.
+//! Data is encrypted before it is erasure-coded, so nodes, scrub and repair never see plaintext.
 
 pub mod data_key;
 pub mod extent;
@@ -12,7 +12,7 @@ pub use extent::{
 };
 pub use wrap::WrappingKey;
 
-/// The bytes are not what was encrypted with this key, in this place.
+/// Authentication failed: the data was not encrypted with this key at this position, or was modified.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("decryption failed: the data is damaged or was encrypted with another key")]
 pub struct DecryptError;

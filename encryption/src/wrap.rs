@@ -1,7 +1,6 @@
-//! Keys that encrypt keys: that of a keyring, the one that seals a keyring, and the one that a client sends with each request (SSE-C).
+//! Key-encryption keys: a keyring's key, the key that seals a keyring, and the key that a client sends with each request (SSE-C).
 //!
-//! Invariant: no key of AES-GCM is used twice. Each wrapping derives its own, by a random salt of 192 bits, so that there is no limit to how many
-//! keys one key wraps. Random nonces of 96 bits alone would end at 2³², which a busy cluster reaches within days.
+//! Invariant: no AES-GCM key is used twice. Each wrap derives a fresh key from a random 192-bit salt, so one key can wrap any number of others. Random 96-bit nonces alone would limit it to 2³² wraps, which a busy cluster reaches within days.
 
 use crate::data_key::KEY_BYTES;
 use crate::{DataKey, DecryptError};
@@ -10,24 +9,23 @@ use aws_lc_rs::hkdf::{HKDF_SHA256, Salt};
 use std::fmt;
 use zeroize::Zeroizing;
 
-/// A wrapped key: the salt, the key, the tag.
+/// Size of a wrapped key: salt, encrypted key and tag.
 pub const WRAPPED_BYTES: usize = SALT_BYTES + KEY_BYTES + TAG_BYTES;
 
 const SALT_BYTES: usize = 24;
 const TAG_BYTES: usize = 16;
 const PURPOSE: &[u8] = b"tenfour wrapped key v1";
 
-/// Wraps data keys. Its own bytes are cleared when nobody holds it any more.
+/// A key that wraps data keys. Zeroized when the last clone is dropped.
 #[derive(Clone)]
 pub struct WrappingKey(DataKey);
 
 impl WrappingKey {
-    /// The one of these bytes.
     pub fn new(bytes: &[u8; KEY_BYTES]) -> Self {
         Self(DataKey::new(*bytes))
     }
 
-    /// The same bytes as a data key, which wraps others.
+    /// Uses a data key as a wrapping key.
     pub fn from_data_key(key: DataKey) -> Self {
         Self(key)
     }
@@ -40,11 +38,11 @@ impl WrappingKey {
         LessSafeKey::new(UnboundKey::from(derived))
     }
 
-    /// Encrypts a key. Whoever unwraps it has to name the same context.
+    /// Encrypts a key. Unwrapping requires the same `context`.
     ///
     /// # Panics
-    /// If the operating system has no random bytes.
-    #[allow(clippy::expect_used)] // Linux has had them since it booted, and AES-GCM refuses only what is far longer.
+    /// If the operating system's random number generator fails.
+    #[allow(clippy::expect_used)] // The Linux RNG does not fail after boot, and a key is far below AES-GCM's length limit.
     pub fn wrap(&self, key: &DataKey, context: &[u8]) -> Vec<u8> {
         let mut wrapped = vec![0; WRAPPED_BYTES];
         let (salt, sealed) = wrapped.split_at_mut(SALT_BYTES);
@@ -56,7 +54,7 @@ impl WrappingKey {
         wrapped
     }
 
-    /// The key that was wrapped.
+    /// Decrypts a key that was wrapped with the same `context`.
     pub fn unwrap(&self, wrapped: &[u8], context: &[u8]) -> Result<DataKey, DecryptError> {
         let (salt, sealed) = wrapped.split_at_checked(SALT_BYTES).ok_or(DecryptError)?;
         let mut sealed = Zeroizing::new(sealed.to_vec());
@@ -72,7 +70,7 @@ impl fmt::Debug for WrappingKey {
     }
 }
 
-/// Always the same, since the key is never used again.
+/// A fixed nonce is safe because each derived key is used only once.
 fn nonce() -> Nonce {
     Nonce::assume_unique_for_key([0; NONCE_LEN])
 }

@@ -1,4 +1,4 @@
-//! Packages that somebody changed, moved, left out or brought back are refused; and each is taken when the bug is planted that lets it through.
+//! Tests that modified, moved, dropped or replayed packages are rejected, and that each forgery is accepted when the corresponding bug is planted.
 
 use tenfour_encryption::{DataKey, PACKAGE_BYTES, PLAIN_BYTES};
 use tenfour_types::bugs::Bug;
@@ -9,13 +9,13 @@ const PACKAGES: usize = 3;
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Forgery {
-    /// One bit of the bytes is another.
+    /// One bit is flipped.
     Flipped,
-    /// A package of an earlier stripe of the same object or upload, where it lay there.
+    /// A package is replaced by the one at the same position in an earlier stripe of the same object or upload.
     Replayed,
-    /// Two packages have changed places.
+    /// Two packages are swapped.
     Swapped,
-    /// The last package is gone, and the extent is said to be shorter.
+    /// The last package is dropped, and the extent's length is reduced to match.
     Truncated,
 }
 
@@ -26,7 +26,7 @@ const ALL: [(Forgery, Bug); 4] = [
     (Forgery::Truncated, Bug::EndNotAuthenticated),
 ];
 
-/// Whether what was forged opens.
+/// Whether the extent still decrypts after the forgery.
 fn is_accepted(forgery: Option<Forgery>) -> bool {
     let key = DataKey::random();
     let plain: Vec<u8> = (0..PACKAGES * PLAIN_BYTES).map(|at| (at / 1000) as u8).collect();
@@ -47,7 +47,7 @@ fn is_accepted(forgery: Option<Forgery>) -> bool {
     (0..).zip(stored.chunks(PACKAGE_BYTES)).all(opens)
 }
 
-/// One test, since a planted bug is the whole process's.
+/// A single test, because planted bugs are process-wide.
 #[test]
 fn forgeries_are_rejected_unless_their_bug_is_planted() {
     assert!(is_accepted(None));

@@ -1,7 +1,6 @@
-//! The encoders beside each other: what `tenfour bench encode` measures, without building the rest of tenfour.
+//! Compares the encoders, as `tenfour bench encode` does, without building the rest of tenfour.
 //!
-//! Run with `cargo bench -p tenfour-erasure --features bench --bench encode`; ISA-L takes part when `ISAL` names its library,
-//! `SHARDS` lists other lengths in bytes, `ROUNDS` and `MS` (a turn's length) say how long it takes.
+//! Run with `cargo bench -p tenfour-erasure --features bench --bench encode`. Set `ISAL` to the path of the ISA-L library to include it, `SHARDS` to a list of shard sizes in bytes, `ROUNDS` to the number of rounds, and `MS` to the duration of each measurement.
 
 use std::env;
 use std::time::Duration;

@@ -1,7 +1,6 @@
-//! MD5 of many streams side by side beside one stream after the other (the crate `md-5`, and our own single stream), interleaved
-//! in one process on the same buffers: GB/s of all streams together.
+//! Compares multi-stream MD5 with hashing the streams sequentially (with the `md-5` crate and our single-stream code). Measurements are interleaved in one process on the same buffers, and reported as aggregate GB/s.
 //!
-//! Run with `cargo bench -p tenfour-erasure --bench md5`. Trust the ratios more than the values.
+//! Run with `cargo bench -p tenfour-erasure --bench md5`. The ratios are more reliable than the absolute values.
 
 use std::hint::black_box;
 use std::time::{Duration, Instant};
@@ -11,9 +10,9 @@ use tenfour_erasure::{Md5, Md5Lanes};
 
 const ROUNDS: usize = 9;
 const SLICE: Duration = Duration::from_millis(8);
-/// What each stream gives at once: as the gateway does it.
+/// Bytes per stream in each update, as in the gateway.
 const RUN_BYTES: usize = 64 << 10;
-/// Cold streams lie in memory that is larger than the last-level cache.
+/// Memory for cold streams; larger than the last-level cache.
 const COLD_BYTES: usize = 192 << 20;
 const COUNTS: [usize; 5] = [1, 2, 4, 8, 16];
 

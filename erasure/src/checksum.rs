@@ -1,7 +1,6 @@
 //! Block checksums: one CRC-64/NVME per `CRC_BLOCK_BYTES` of a shard's payload.
 //!
-//! CRC-64/NVME because it is the checksum that S3 clients send by default: those of the blocks combine into the object's, with
-//! no second pass over the bytes. It finds accidents, not malice: what must resist an adversary is BLAKE3 over these sums.
+//! CRC-64/NVME is the checksum that S3 clients send by default, and the block CRCs combine into the object's without a second pass over the data. It detects accidental corruption only; BLAKE3 over these checksums protects against tampering.
 //!
 //! Invariant: a [`BlockSums`] never allocates and never holds more than `CRC_BLOCKS_MAX` values.
 
@@ -11,7 +10,7 @@ use std::ops::Deref;
 use crc_fast::CrcAlgorithm::Crc64Nvme;
 use tenfour_types::limits::{CRC_BLOCK_BYTES, CRC_BLOCKS_MAX};
 
-/// CRC-64/NVME's polynomial, its highest power in the lowest bit.
+/// The CRC-64/NVME polynomial, reflected.
 const POLYNOMIAL: u64 = 0x9a6c_9329_ac4b_c9b5;
 
 /// The CRC-64/NVME of `bytes` (reflected polynomial 0x9a6c9329ac4bc9b5, initial value and final xor all ones).
@@ -38,10 +37,10 @@ const fn multiply(a: u64, mut b: u64) -> u64 {
     product
 }
 
-/// `x^(8 · digit · 16^place)`, by place and digit: a length is made of few of them.
+/// `x^(8 · digit · 16^place)`, indexed by place and digit, so that a shift takes one multiplication per hexadecimal digit of the length.
 static POWERS: [[u64; 16]; 16] = {
     let mut powers = [[1 << 63; 16]; 16];
-    // Of the place before, times 16: x^8 at first.
+    // `x^(8 · 16^place)`, starting with x^8.
     let mut one = 1 << (63 - 8);
     let mut place = 0;
     while place < powers.len() {
@@ -56,7 +55,7 @@ static POWERS: [[u64; 16]; 16] = {
     powers
 };
 
-/// What a CRC is multiplied by when so many bytes follow: `x^(8 · bytes)`.
+/// Returns `x^(8 · bytes)`, the factor that shifts a CRC over `bytes` following bytes.
 const fn shift_for(bytes: u64) -> u64 {
     let mut shift = POWERS[0][(bytes & 15) as usize];
     let mut place = 1;
@@ -70,8 +69,7 @@ const fn shift_for(bytes: u64) -> u64 {
     shift
 }
 
-/// The CRCs of the blocks of a shard's payload. Blocks beyond `CRC_BLOCKS_MAX` (a payload longer than `SHARD_BYTES_MAX`) are
-/// not looked at: ask [`BlockSums::fits`] first.
+/// Computes the block CRCs of a shard's payload. Blocks beyond `CRC_BLOCKS_MAX` (in a payload longer than `SHARD_BYTES_MAX`) are ignored, so check [`BlockSums::fits`] first.
 #[must_use]
 pub fn block_sums(bytes: &[u8]) -> BlockSums {
     let mut sums = BlockSums::new();
@@ -81,9 +79,7 @@ pub fn block_sums(bytes: &[u8]) -> BlockSums {
     sums
 }
 
-/// Checks `bytes`, which begin with block `first_block` of a payload, against the sums of that payload's blocks. Every block
-/// that `bytes` begins is checked over what `bytes` holds of it: pass whole blocks
-/// ([`geometry::whole_blocks`](crate::geometry::whole_blocks)), the payload's last one may be shorter.
+/// Verifies `bytes`, which start at block `first_block` of a payload, against that payload's block checksums. A partial block is checked as if it were complete, so pass whole blocks ([`geometry::whole_blocks`](crate::geometry::whole_blocks)); only the payload's last block may be shorter.
 pub fn verify_blocks(bytes: &[u8], first_block: usize, sums: &[u64]) -> Result<(), BadBlock> {
     for (position, block) in bytes.chunks(CRC_BLOCK_BYTES).enumerate() {
         let number = first_block.saturating_add(position);
@@ -94,7 +90,7 @@ pub fn verify_blocks(bytes: &[u8], first_block: usize, sums: &[u64]) -> Result<(
     Ok(())
 }
 
-/// The CRC of a whole payload of `payload_bytes` from the CRCs of its blocks; `None` when their number does not fit the length.
+/// Combines block CRCs into the CRC of the whole payload. Returns `None` if their number does not match `payload_bytes`.
 #[must_use]
 pub fn crc64_of_blocks(sums: &[u64], payload_bytes: usize) -> Option<u64> {
     if sums.len() != payload_bytes.div_ceil(CRC_BLOCK_BYTES) {
@@ -107,23 +103,23 @@ pub fn crc64_of_blocks(sums: &[u64], payload_bytes: usize) -> Option<u64> {
     Some(rest.first().map_or(whole, |sum| crc64_combine(whole, *sum, rest_bytes)))
 }
 
-/// A block whose bytes are not those that were summed. Reading the same copy again seldom helps: read another shard.
+/// A block does not match its checksum. Rereading the same copy rarely helps; read another shard instead.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("block {block} does not match its checksum")]
 pub struct BadBlock {
-    /// Number of the block in the payload, from 0.
+    /// Zero-based index of the block in the payload.
     pub block: usize,
 }
 
-/// More sums than a shard can have blocks.
+/// More checksums were given than a shard can have blocks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("too many block checksums: {blocks}, but a shard has at most {CRC_BLOCKS_MAX}")]
 pub struct TooManyBlocks {
-    /// How many there were.
+    /// Number of checksums given.
     pub blocks: usize,
 }
 
-/// The CRCs of a shard's blocks, in order; room for `CRC_BLOCKS_MAX`, no allocation. Reads as a slice.
+/// The CRCs of a shard's blocks, in order. Holds up to `CRC_BLOCKS_MAX` without allocating, and dereferences to a slice.
 #[derive(Clone)]
 pub struct BlockSums {
     sums: [u64; CRC_BLOCKS_MAX],
@@ -131,19 +127,19 @@ pub struct BlockSums {
 }
 
 impl BlockSums {
-    /// No sums yet.
+    /// Creates an empty list.
     #[must_use]
     pub const fn new() -> Self {
         Self { sums: [0; CRC_BLOCKS_MAX], blocks: 0 }
     }
 
-    /// Whether the sums of a payload of that length fit.
+    /// Whether the checksums of a payload of this length fit.
     #[must_use]
     pub const fn fits(payload_bytes: usize) -> bool {
         payload_bytes.div_ceil(CRC_BLOCK_BYTES) <= CRC_BLOCKS_MAX
     }
 
-    /// Adds the sum of the next block; false, and nothing changed, when there is no room.
+    /// Appends the next block's checksum. Returns false, without changing anything, if the list is full.
     pub fn push(&mut self, sum: u64) -> bool {
         let Some(slot) = self.sums.get_mut(self.blocks) else { return false };
         *slot = sum;
@@ -151,7 +147,7 @@ impl BlockSums {
         true
     }
 
-    /// Forgets all sums.
+    /// Removes all checksums.
     pub fn clear(&mut self) {
         self.blocks = 0;
     }
@@ -203,7 +199,7 @@ mod tests {
 
     use super::*;
 
-    /// Bit by bit, from the polynomial alone.
+    /// Bitwise reference implementation.
     fn crc64_by_definition(bytes: &[u8]) -> u64 {
         let mut crc = !0_u64;
         for byte in bytes {

@@ -1,9 +1,8 @@
 //! GF(2^8) with the polynomial 0x11d, its tables, and the parity matrix of the 10+4 code.
 //!
-//! All tables are computed by the compiler from the polynomial; nothing here is fast on purpose, the kernels are.
+//! All tables are computed from the polynomial at compile time. This module is not optimized; the kernels are.
 //!
-//! Invariant: [`PARITY_MATRIX`] is what `reed-solomon-erasure` and klauspost/reedsolomon make of 10 and 4: it is what lies on
-//! disks, and a test holds it against the former.
+//! Invariant: [`PARITY_MATRIX`] is the matrix that `reed-solomon-erasure` and klauspost/reedsolomon use for 10+4. It is part of the on-disk format, and a test compares it with the former.
 
 use tenfour_types::limits::{DATA_SHARDS, PARITY_SHARDS};
 
@@ -19,7 +18,7 @@ pub const PARITY_MATRIX: [[u8; DATA_SHARDS]; PARITY_SHARDS] = [
     [0xd6, 0xbf, 0x0a, 0x62, 0x6f, 0x06, 0xb7, 0xdf, 0x04, 0x05],
 ];
 
-/// Product by definition: shift and reduce.
+/// Multiplies by shifting and reducing.
 const fn multiply_naive(a: u8, b: u8) -> u8 {
     let mut product = 0;
     let mut power = a as u16;
@@ -37,19 +36,18 @@ const fn multiply_naive(a: u8, b: u8) -> u8 {
     product as u8
 }
 
-/// The powers of 2, which are all elements but 0, and which power each is.
+/// Exponential and logarithm tables for the generator 2.
 ///
-/// They lie in a dozen cache lines. A table of all products would be one step less, but each stripe sweeps it out of the first-level
-/// cache, and planning a reconstruction looks up hundreds.
+/// They occupy a dozen cache lines. A full product table would save a step, but every stripe would evict it from the L1 cache, and planning a reconstruction needs hundreds of lookups.
 static POWERS: Powers = powers();
 
 struct Powers {
-    /// Twice over, for sums of two exponents.
+    /// Stored twice, so that the sum of two exponents needs no reduction.
     values: [u8; 2 * ORDER],
     exponents: [u8; 256],
 }
 
-/// How many elements there are but 0.
+/// Number of non-zero elements.
 const ORDER: usize = 255;
 
 const fn powers() -> Powers {
@@ -102,8 +100,7 @@ pub(crate) static NIBBLE_TABLES: [[[u8; 16]; 2]; 256] = {
     tables
 };
 
-/// Multiplication by a constant as the 8×8 bit matrix that `gf2p8affineqb` takes: byte `7 - i` says which bits of the operand
-/// make bit `i` of the product.
+/// Returns multiplication by `constant` as the 8×8 bit matrix for `gf2p8affineqb`: byte `7 - i` selects the operand bits that form bit `i` of the product.
 #[cfg(any(target_arch = "x86_64", test))]
 const fn bit_matrix(constant: u8) -> u64 {
     let mut matrix = 0;

@@ -1,31 +1,29 @@
-//! What must hold of any losses, lengths and alignments: a fuzz target, which a plain test replays over `fuzz/corpus`.
+//! Fuzz target for arbitrary losses, lengths and alignments. A regular test replays it over `fuzz/corpus`.
 //!
-//! The bytes say what is lost, what is asked for, how long the shards are and how far off an aligned address they begin. Every codec
-//! of this machine must give the bytes back, or refuse as the reference refuses and write nothing, and never write beside its buffers.
+//! The input selects the lost and the requested shards, the shard length, and the buffers' misalignment. Every codec on this machine must either reconstruct the data, or return the same error as the reference without writing anything. None may write outside its buffers.
 
 use crate::{BlockSums, Codec, CodecError, all, block_sums, crc64, crc64_of_blocks, verify_blocks};
 
-/// Shards of a case are shorter than this, so that a case takes microseconds.
+/// Limit on the shard length in units, so that a case takes microseconds.
 const UNITS_MAX: usize = 20;
 const UNIT_BYTES: usize = 64;
-/// What is found beside a buffer, and in one that nothing was written to.
+/// Canary byte that fills output buffers and their surroundings.
 const UNTOUCHED: u8 = 0xa5;
-/// Bytes of a case before those that fill its shards.
+/// Input bytes that select the case. The rest fills the shards.
 const HEADER_BYTES: usize = 12;
 
-/// One case.
 struct Case {
     present: u16,
-    /// In the order asked for; may be nonsense.
+    /// Shard indices in request order; may be invalid.
     requested: Vec<usize>,
     shard_bytes: usize,
-    /// One shard, and by how many bytes it is longer than the others.
+    /// A shard that is longer than the others: its index and its extra bytes.
     odd: Option<(usize, usize)>,
     input_skew: usize,
     output_skew: usize,
 }
 
-/// Encodes, loses, reconstructs. Whether anything could be reconstructed.
+/// Encodes a stripe, drops shards and reconstructs them. Returns whether reconstruction succeeded.
 pub fn reconstruct(bytes: &[u8]) -> bool {
     let Some((header, fill)) = bytes.split_first_chunk::<HEADER_BYTES>() else { return false };
     let case = Case::read(header);
@@ -68,7 +66,7 @@ impl Case {
     }
 }
 
-/// 14 shards that belong together, as all codecs must agree; of lengths that no codec takes, zeros.
+/// Builds a stripe, and checks that all codecs agree on its parity. For invalid lengths the parity is not computed.
 fn stripe(case: &Case, fill: &[u8]) -> [Vec<u8>; 14] {
     let bytes = case.shard_bytes;
     let byte = |index: usize, at: usize| {
@@ -89,7 +87,7 @@ fn stripe(case: &Case, fill: &[u8]) -> [Vec<u8>; 14] {
     shards
 }
 
-/// The parity of 10 shards; the sums that come with it are those of the bytes.
+/// Returns the parity of 10 data shards, and verifies the checksums computed with it.
 fn encode(codec: &dyn Codec, data: &[Vec<u8>]) -> Result<Vec<Vec<u8>>, CodecError> {
     let bytes = data.first().map_or(0, Vec::len);
     let mut parity = vec![vec![UNTOUCHED; bytes]; 4];
@@ -106,7 +104,7 @@ fn encode(codec: &dyn Codec, data: &[Vec<u8>]) -> Result<Vec<Vec<u8>>, CodecErro
     Ok(parity)
 }
 
-/// What is rebuilt, in the order asked for. Inputs and outputs lie in larger buffers, off by the case's skews.
+/// Returns the rebuilt shards in request order. Inputs and outputs are placed in larger buffers, offset by the case's skews.
 fn run(codec: &dyn Codec, case: &Case, stripe: &[Vec<u8>; 14]) -> Result<Vec<Vec<u8>>, CodecError> {
     let skewed = |index: usize| {
         let mut buffer = vec![UNTOUCHED; case.input_skew];
@@ -156,7 +154,7 @@ mod tests {
     use super::replay::replay;
     use super::*;
 
-    /// Losing and asking for these, of shards of so many units.
+    /// Builds an input that loses and requests the shards in `lost`, each `units` units long.
     fn case(lost: &[u8], units: u8, skew: u8) -> Vec<u8> {
         let present = lost.iter().fold((1_u16 << 14) - 1, |present, index| present & !(1 << index));
         let want = |at: usize| lost.get(at).copied().unwrap_or_default();

@@ -1,27 +1,25 @@
-//! Where an object's bytes lie in a stripe: in which of its data shards, and where in that one.
+//! Maps an object's bytes to positions in a stripe's data shards.
 //!
-//! Pure arithmetic; it owns no memory. Data shard `i` holds the stripe's bytes `i * shard_bytes ..` in order, the end is padded
-//! with zeros, so a range touches the fewest shards that it can. (Shards that took turns, 64 KiB each, would let the encoder find more in
-//! cache, and spread a range of 1 MiB over ten nodes: to read it took 1.5 times the CPU.)
+//! This is pure arithmetic, and owns no memory. Data shard `i` holds the stripe's bytes from `i * shard_bytes` on, and the end is padded with zeros, so a range touches as few shards as possible. (Interleaving the shards in 64 KiB units would improve the encoder's cache hit rate, but spread a 1 MiB range over ten nodes, which took 1.5 times the CPU to read.)
 //!
-//! Invariant: every range handed out lies inside the stripe or the shard it is about.
+//! Invariant: every returned range lies within its stripe or shard.
 
 use std::ops::Range;
 
 use tenfour_types::limits::{CRC_BLOCK_BYTES, STRIPE_DATA_BYTES_MAX};
 
-/// The shape of one stripe.
+/// The dimensions of a stripe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct StripeGeometry {
     /// Object bytes in the stripe, 1 to `STRIPE_DATA_BYTES_MAX`.
     pub data_bytes: usize,
-    /// Payload of each of the 14 shards: a tenth of it, rounded up ([`tenfour_types::shard_bytes`]).
+    /// Payload size of each of the 14 shards: a tenth of `data_bytes`, rounded up ([`tenfour_types::shard_bytes`]).
     pub shard_bytes: usize,
 }
 
 impl StripeGeometry {
-    /// The stripe that holds `data_bytes` object bytes; `None` for none and for more than `STRIPE_DATA_BYTES_MAX`.
+    /// Returns the geometry of a stripe with `data_bytes` object bytes, or `None` if that is zero or exceeds `STRIPE_DATA_BYTES_MAX`.
     #[must_use]
     pub fn new(data_bytes: usize) -> Option<Self> {
         if data_bytes == 0 || data_bytes > STRIPE_DATA_BYTES_MAX {
@@ -39,8 +37,7 @@ impl StripeGeometry {
         (if start < last { start } else { last })..(if end < last { end } else { last })
     }
 
-    /// The parts of data shards that hold a range of the stripe's data, in order, none of them empty. What of `range` is
-    /// beyond the stripe's end is left out.
+    /// Returns the non-empty ranges of the data shards that hold `range` of the stripe's data, in order. `range` is clamped to the end of the stripe.
     pub fn touched(&self, range: Range<usize>) -> impl Iterator<Item = ShardRange> + use<> {
         let geometry = *self;
         let end = range.end.min(self.data_bytes);
@@ -58,9 +55,9 @@ impl StripeGeometry {
 /// A part of one data shard's payload.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ShardRange {
-    /// Which data shard, 0 to 9.
+    /// Index of the data shard, 0 to 9.
     pub shard: usize,
-    /// Which bytes of its payload.
+    /// Byte range within the shard's payload.
     pub within: Range<usize>,
 }
 

@@ -1,14 +1,12 @@
-//! tenfour: the 10+4 Reed-Solomon code, its SIMD kernels, checksums and stripe geometry.
+//! tenfour's 10+4 Reed-Solomon code, with SIMD kernels, checksums and stripe geometry.
 //!
-//! A stripe is 10 data shards and 4 parity shards of equal length; any 10 of the 14 give back the others. The code is the one
-//! of `reed-solomon-erasure`'s `galois_8` (GF(2^8) over 0x11d, systematic Vandermonde), byte for byte, whatever kernel runs.
+//! A stripe has 10 data shards and 4 parity shards of equal length, any 10 of which can reconstruct the others. With every kernel, the output is byte-for-byte that of `reed-solomon-erasure`'s `galois_8` (GF(2^8) over 0x11d, systematic Vandermonde).
 //!
-//! Beside it, the checksums of the same bytes: block CRCs in the encoder's pass, and MD5 of many streams side by side.
+//! The crate also checksums the same data: block CRCs, computed in the encoding pass, and multi-stream MD5.
 //!
-//! Not here, on purpose: I/O, GPUs, nodes, buffers (callers bring their own memory), threads. One call works on one core.
+//! It deliberately has no I/O, GPU code, knowledge of nodes, buffer management or threads: callers supply the memory, and each call runs on one core.
 //!
-//! Invariant: no length, alignment or set of lost shards makes a call panic; what cannot be done is a [`CodecError`], and then
-//! no output byte was written, except where the bytes themselves turn out to be bad ([`CodecError::BadShard`]).
+//! Invariant: no length, alignment or set of lost shards causes a panic. Invalid calls return a [`CodecError`] without writing any output, except when the input turns out to be corrupt ([`CodecError::BadShard`]).
 #![warn(missing_docs)]
 
 #[cfg(feature = "bench")]

@@ -1,18 +1,15 @@
-//! MD5, because S3's clients take an ETag for it: of one stream, or of many side by side.
+//! MD5 of one stream or of many in parallel. S3 clients expect it as the ETag.
 //!
-//! One stream's MD5 is 40 times slower than the encoder, and nothing helps that; but 16 streams take hardly longer than one. So
-//! whoever has several hands their next bytes over together ([`Md5Lanes::update`]). It guards nothing: what must resist an
-//! adversary is BLAKE3.
+//! MD5 of a single stream is inherently 40 times slower than the encoder, but 16 streams take hardly longer than one, so callers with several streams should update them together ([`Md5Lanes::update`]). MD5 provides no security here; BLAKE3 protects against tampering.
 //!
-//! Not here, on purpose: threads and queues. Invariant: for any bytes, cut and mixed with other streams in any way, the digest is
-//! that of RFC 1321.
+//! Threads and queues are left to the caller. Invariant: the digest is that of RFC 1321, however the input is split or interleaved with other streams.
 
 use std::fmt;
 
 use crate::checksum::{crc64, crc64_combine};
 use crate::kernel::md5::{self as kernel, BLOCK_BYTES, Chain, Kernel, LANES_MAX};
 
-/// One stream's MD5 so far.
+/// Incremental MD5 of one stream.
 #[derive(Clone)]
 pub struct Md5 {
     chain: Chain,
@@ -22,14 +19,14 @@ pub struct Md5 {
 }
 
 impl Md5 {
-    /// Of no bytes yet.
+    /// Creates the state for an empty stream.
     #[must_use]
     pub const fn new() -> Self {
         let chain = [0x6745_2301, 0xefcd_ab89, 0x98ba_dcfe, 0x1032_5476];
         Self { chain, tail: [0; BLOCK_BYTES], bytes: 0 }
     }
 
-    /// The next bytes.
+    /// Hashes the next bytes of the stream.
     pub fn update(&mut self, bytes: &[u8]) {
         let rest = self.fill_tail(bytes);
         let (blocks, rest) = rest.split_at(rest.len() - rest.len() % BLOCK_BYTES);
@@ -38,7 +35,7 @@ impl Md5 {
         self.buffer_tail(rest);
     }
 
-    /// The next bytes, and the CRC-64/NVME of some bytes and these, from that of the former: for little more than the MD5 takes alone.
+    /// Hashes the next bytes, and returns the CRC-64/NVME `before`, extended over them. Costs little more than the MD5 alone.
     #[must_use]
     pub fn update_summed(&mut self, bytes: &[u8], before: u64) -> u64 {
         let rest = self.fill_tail(bytes);
@@ -51,13 +48,13 @@ impl Md5 {
         crc64_combine(sum, crc64(rest), rest.len() as u64)
     }
 
-    /// The MD5 of all bytes.
+    /// Returns the digest.
     #[must_use]
     pub fn finish(mut self) -> [u8; 16] {
         let bits = self.bytes.wrapping_mul(8);
         let mut padding = [0; 2 * BLOCK_BYTES];
         padding[0] = 0x80;
-        // One 0x80, zeroes, and the length in the last 8 bytes of a block.
+        // Padding: one 0x80 byte, zeros, and the length in the last 8 bytes of a block.
         let end = BLOCK_BYTES + (BLOCK_BYTES - 8) - self.tail_bytes();
         let padding_bytes = if end > BLOCK_BYTES { end - BLOCK_BYTES } else { end };
         padding[padding_bytes..padding_bytes + 8].copy_from_slice(&bits.to_le_bytes());
@@ -73,8 +70,7 @@ impl Md5 {
         (self.bytes % BLOCK_BYTES as u64) as usize
     }
 
-    /// Completes the block that was begun, if there is one; what is left of the bytes. Afterwards either none are, or no block is
-    /// begun.
+    /// Fills the partial block, if there is one, and returns the remaining bytes. Afterwards either no bytes remain, or there is no partial block.
     fn fill_tail<'a>(&mut self, bytes: &'a [u8]) -> &'a [u8] {
         let buffered = self.tail_bytes();
         if buffered == 0 {
@@ -89,7 +85,7 @@ impl Md5 {
         rest
     }
 
-    /// Keeps less than a block for later, when no block is begun.
+    /// Buffers less than a block. If `rest` is not empty, there must be no partial block.
     fn buffer_tail(&mut self, rest: &[u8]) {
         if !rest.is_empty() {
             self.tail[..rest.len()].copy_from_slice(rest);
@@ -110,22 +106,21 @@ impl fmt::Debug for Md5 {
     }
 }
 
-/// Hashes streams side by side, as many at once as this machine's vectors hold.
+/// Hashes several streams in parallel, one per SIMD lane.
 #[derive(Debug)]
 pub struct Md5Lanes {
     kernel: Box<dyn Kernel>,
 }
 
 impl Md5Lanes {
-    /// The fastest of this machine that does what one stream does.
+    /// Returns the fastest kernel on this machine that passes the self-test.
     #[must_use]
     pub fn best() -> Self {
         let verified = Self::all().into_iter().find(Self::passes_self_test);
         verified.unwrap_or_else(|| Self { kernel: Box::new(kernel::Portable4) })
     }
 
-    /// Looked at where it runs, since a kernel may meet its processor there for the first time, and a wrong one would refuse what
-    /// clients send.
+    /// Compares the kernel with sequential hashing at run time. It may never have been tested on this processor, and wrong digests would reject valid uploads.
     fn passes_self_test(&self) -> bool {
         let bytes: Vec<u8> = (0..=u8::MAX).cycle().map(|byte| byte.wrapping_mul(167)).take(1024).collect();
         let inputs: Vec<&[u8]> =
@@ -139,7 +134,7 @@ impl Md5Lanes {
         })
     }
 
-    /// All that this machine can run, the fastest first.
+    /// Returns all kernels that this machine can run, fastest first.
     #[must_use]
     pub fn all() -> Vec<Self> {
         let mut kernels: Vec<Box<dyn Kernel>> = vec![Box::new(kernel::Portable4)];
@@ -153,20 +148,19 @@ impl Md5Lanes {
         kernels.into_iter().rev().map(|kernel| Self { kernel }).collect()
     }
 
-    /// Its instruction set.
+    /// Returns the name of the kernel's instruction set.
     #[must_use]
     pub fn name(&self) -> &'static str {
         self.kernel.name()
     }
 
-    /// So many streams take hardly longer than one.
+    /// Returns the number of streams that are hashed in parallel.
     #[must_use]
     pub fn lanes(&self) -> usize {
         self.kernel.lanes()
     }
 
-    /// The next bytes of each stream: what [`Md5::update`] does to each, sooner. Best when no more than [`Md5Lanes::lanes`] come
-    /// together, all with as many bytes.
+    /// Hashes the next bytes of each stream; equivalent to calling [`Md5::update`] on each, but faster. Works best with at most [`Md5Lanes::lanes`] streams and inputs of equal length.
     pub fn update(&self, streams: &mut [(&mut Md5, &[u8])]) {
         for (md5, bytes) in streams.iter_mut() {
             *bytes = md5.fill_tail(bytes);
@@ -177,7 +171,7 @@ impl Md5Lanes {
         }
     }
 
-    /// Takes as many streams as there are lanes, and from each as many blocks as all of them have; false when none has any.
+    /// Advances up to one stream per lane by the number of blocks that all of them have. Returns false if no stream has a whole block.
     fn step(&self, streams: &mut [(&mut Md5, &[u8])]) -> bool {
         let whole = |bytes: &[u8]| bytes.len() / BLOCK_BYTES * BLOCK_BYTES;
         let has_block = |stream: &&mut (&mut Md5, &[u8])| stream.1.len() >= BLOCK_BYTES;
@@ -185,7 +179,7 @@ impl Md5Lanes {
         let count = chosen.len();
         match chosen.as_mut_slice() {
             [] => false,
-            // So few are quicker one after the other, in ordinary registers.
+            // With so few streams, sequential scalar hashing is faster.
             [(md5, bytes), others @ ..] if others.len() + 1 < self.kernel.least() => {
                 let (blocks, rest) = bytes.split_at(whole(bytes));
                 md5.update(blocks);

@@ -1,9 +1,8 @@
-//! Which sums give back a lost shard: the coefficients of one reconstruction.
+//! Computes the coefficients with which lost shards are reconstructed.
 //!
-//! Only the lost *data* shards need a matrix inverted, at most 4×4; that takes well under a microsecond, less than a lock around
-//! a cache of the 1,471 cases would, so there is no cache.
+//! Only lost *data* shards need a matrix inversion, of at most 4×4. That takes well under a microsecond, less than locking a cache of the 1,471 cases, so plans are not cached.
 //!
-//! Invariant: with at least 10 shards present every plan exists (the code is MDS); all loss patterns are tested.
+//! Invariant: a plan exists whenever at least 10 shards are present (the code is MDS). All loss patterns are tested.
 
 use tenfour_types::limits::{DATA_SHARDS, PARITY_SHARDS, TOTAL_SHARDS};
 
@@ -11,22 +10,21 @@ use crate::field::{PARITY_MATRIX, invert, multiply};
 
 type Square = [[u8; PARITY_SHARDS]; PARITY_SHARDS];
 
-/// Two forms of the same linear map, one row for each wanted shard.
+/// The linear map of a reconstruction, in two forms, with one row per requested shard.
 ///
-/// Let `T[q]` be parity `q` computed with the lost data as zeros, plus the stored parity `q`, or nothing where that is lost. Then
-/// wanted shard `n` is the sum of `combine[n][q] · T[q]` (the syndrome form), and the sum of `rows[n][s]` times shard `sources[s]`.
+/// Let `T[q]` be parity `q` computed with the lost data as zeros, plus the stored parity `q` if it is present. Then requested shard `n` is the sum of `combine[n][q] · T[q]` (the syndrome form), and also the sum of `rows[n][s]` times shard `sources[s]`.
 #[derive(Debug)]
 pub struct Plan {
-    /// The syndrome form.
+    /// Coefficients of the syndrome form.
     pub combine: Square,
-    /// The form over ten shards.
+    /// Coefficients of the plain matrix product over the ten source shards.
     pub rows: [[u8; DATA_SHARDS]; PARITY_SHARDS],
-    /// Those ten.
+    /// Indices of the ten source shards.
     pub sources: [usize; DATA_SHARDS],
 }
 
 impl Plan {
-    /// `present` has at least 10 shards; `wanted` are different shards that are not among them.
+    /// Computes a plan. At least 10 shards must be `present`, and `requested` must be distinct shards that are not.
     #[must_use]
     pub fn new(present: [bool; TOTAL_SHARDS], requested: &[usize]) -> Self {
         let (have_data, have_parity) = present.split_at(DATA_SHARDS);
@@ -48,12 +46,9 @@ impl Plan {
         Self { combine, rows: combine.map(|coefficients| row_over(&coefficients, &sources)), sources }
     }
 
-    /// Data and stored parity for the syndrome form without a stream of zeros: whatever takes a lost shard's place comes out again.
+    /// Returns the data and stored parity inputs for the syndrome form. Lost shards are filled in with present ones, which cancel out, so no buffer of zeros is needed.
     ///
-    /// Let `f` stand where data shard `n` is lost. `T` grows by that column of the parity matrix times `f`; the combination that
-    /// solves for `n` makes `f` of it, every other one nothing. With `f` added at the end, it is gone. The same holds for a
-    /// wanted parity shard, which has its own `T` alone. So wanted shard `n` is `stored[n]`, counted by its place among the
-    /// wanted ones, plus the sum of `combine[n][q] · T[q]`, if `stored[n]` is what takes its place.
+    /// Suppose that `f` replaces lost data shard `n`. That adds `f` times column `n` of the parity matrix to `T`. The combination that solves for `n` turns this into `f`, and all others into zero, so adding `f` at the end cancels it. The same holds for a requested parity shard, which affects only its own `T`. So the `n`th requested shard is `stored[n]` plus the sum of `combine[n][q] · T[q]`, provided that `stored[n]` is its filler.
     pub(crate) fn syndrome_inputs<'a>(
         &self,
         present: &[Option<&'a [u8]>; TOTAL_SHARDS],
@@ -62,7 +57,7 @@ impl Plan {
         let any = present[self.sources[0]].unwrap_or_default();
         let mut stored: [&[u8]; PARITY_SHARDS] =
             std::array::from_fn(|row| present[DATA_SHARDS + row].unwrap_or(any));
-        // A wanted parity's filling may itself be that of another wanted parity, and so on.
+        // Repeat, because the filler of a requested parity may be that of another requested parity.
         for _ in 0..PARITY_SHARDS {
             for (position, want) in requested.iter().enumerate() {
                 if let Some(row) = want.checked_sub(DATA_SHARDS) {
@@ -80,34 +75,30 @@ impl Plan {
     }
 }
 
-/// How many terms a correction has.
+/// Number of terms in a correction.
 pub(crate) const TERMS: usize = 5;
 
-/// Four lost shards in four different pairs (`2k` and `2k + 1`), each as its partner plus a correction.
+/// A plan for four lost shards in four different pairs (`2k` and `2k + 1`), which computes each as its partner plus a correction.
 ///
-/// Let `a` be the sum of a pair, `m` its second shard (of a pair that lost one: the other), and number the pairs 7 down to 1. Every
-/// stripe has `Σ weight · a = 0` and `Σ weight · (m + 2k · a) = 0` with two weights a pair, which are linear over GF(2) in its
-/// number ([`weights`]). The correction of a lost shard is its pair's `a`. Solved for the four of them, what is known comes in as
-/// five terms only: `a` of the three whole pairs, and the two sums of `weight · m` over all seven.
+/// Let `a` be the sum of a pair and `m` its second shard (or its surviving one), and number the pairs from 7 down to 1. Every stripe satisfies `Σ weight · a = 0` and `Σ weight · (m + 2k · a) = 0`, with two weights per pair that are linear over GF(2) in the pair's number ([`weights`]). The correction of a lost shard is its pair's `a`. Solving for these four leaves only five known terms: `a` of the three intact pairs, and the two sums of `weight · m` over all seven.
 ///
-/// Those sums need no table of weights: with three numbers that make the others by addition, a pair adds its `m` to the sums
-/// of those that make its number, and the third sum times two constants is added to the first and the second.
+/// Those sums need no table of weights. Given a basis of three pair numbers, each pair adds its `m` to the sums of the basis numbers that make up its own. The third sum, multiplied by two constants, is then added to the first and the second.
 #[derive(Debug)]
 pub(crate) struct Partners {
-    /// The second and then the first shards of the whole pairs, and the partners of the lost shards.
+    /// The second shards of the intact pairs, then their first shards, then the partners of the lost shards.
     pub sources: [usize; DATA_SHARDS],
-    /// Which of the wanted shards each partner belongs to.
+    /// For each partner, the position of its lost shard among the requested ones.
     pub places: [usize; PARITY_SHARDS],
-    /// Whether the numbers of the whole pairs add up to 0. Then two of them and the first partner's make the others, else all three.
+    /// Whether the numbers of the intact pairs XOR to 0. If so, the basis is two of them and the first partner's number; otherwise it is all three.
     pub on_a_line: bool,
-    /// The weights of the third number in terms of those of the first and the second.
+    /// The weights of the third basis number, as a combination of those of the first two.
     pub third: [u8; 2],
-    /// What the terms are multiplied by, a row for each partner.
+    /// Coefficients of the terms, one row per partner.
     pub rows: [[u8; TERMS]; PARITY_SHARDS],
 }
 
 impl Plan {
-    /// That form, if the plan is one for four shards of different pairs.
+    /// Returns the partner form, if the four requested shards are in different pairs.
     pub(crate) fn partners(&self, requested: &[usize]) -> Option<Partners> {
         let is_whole = |number: &usize| !requested.iter().any(|shard| PAIRS - shard / 2 == *number);
         let (whole, 3) = collect_indexes((1..=PAIRS).filter(is_whole)) else { return None };
@@ -143,21 +134,21 @@ impl Plan {
 
 const PAIRS: usize = TOTAL_SHARDS / 2;
 
-/// Both weights of the pair of that number.
+/// Returns the two weights of the pair with this number.
 fn weights(number: usize) -> [u8; 2] {
     const BIT_WEIGHTS: [[u8; 2]; 3] = [[0, 1], [1, 0], [22, 104]];
     let bits = BIT_WEIGHTS.iter().enumerate().filter(|(bit, _)| number >> bit & 1 == 1);
     bits.fold([0, 0], |sum, (_, weights)| [sum[0] ^ weights[0], sum[1] ^ weights[1]])
 }
 
-/// The two factors with which `a` and `b` make `c`. Those of different pairs are independent.
+/// Returns the coefficients that express `c` as a combination of `a` and `b`. The weights of different pairs are linearly independent.
 fn decompose(a: [u8; 2], b: [u8; 2], c: [u8; 2]) -> [u8; 2] {
     let cross = |x: [u8; 2], y: [u8; 2]| multiply(x[0], y[1]) ^ multiply(x[1], y[0]);
     let scale = invert(cross(a, b));
     [multiply(scale, cross(c, b)), multiply(scale, cross(a, c))]
 }
 
-/// At most four shard numbers.
+/// Collects up to four indices, and returns them with their count.
 fn collect_indexes(numbers: impl Iterator<Item = usize>) -> ([usize; PARITY_SHARDS], usize) {
     let mut array = [0; PARITY_SHARDS];
     let mut length = 0;
@@ -187,7 +178,7 @@ fn combination(want: usize, lost: &[usize], parity: &[usize], inverse: &Square) 
     coefficients
 }
 
-/// The same combination, written over the ten shards that it is computed from.
+/// Converts a syndrome combination into coefficients over the ten source shards.
 fn row_over(coefficients: &[u8; PARITY_SHARDS], sources: &[usize; DATA_SHARDS]) -> [u8; DATA_SHARDS] {
     std::array::from_fn(|slot| match sources[slot].checked_sub(DATA_SHARDS) {
         Some(row) => coefficients[row],
@@ -197,8 +188,7 @@ fn row_over(coefficients: &[u8; PARITY_SHARDS], sources: &[usize; DATA_SHARDS]) 
     })
 }
 
-/// The inverse of the parity matrix's part at rows `parity` and columns `lost`, by Gauss and Jordan. No pivot is ever zero:
-/// every square part of an MDS code's parity matrix is regular, so every leading minor is.
+/// Inverts the submatrix of the parity matrix with rows `parity` and columns `lost`, by Gauss-Jordan elimination. No pivot is zero, because every square submatrix of an MDS code's parity matrix is nonsingular.
 fn invert_matrix(lost: &[usize], parity: &[usize]) -> Square {
     let size = lost.len();
     let mut left: Square = [[0; PARITY_SHARDS]; PARITY_SHARDS];

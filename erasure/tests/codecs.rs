@@ -1,5 +1,5 @@
-//! Every codec of this machine against `reed-solomon-erasure` itself: all loss patterns, odd lengths, odd alignments.
-#![allow(clippy::unwrap_used)] // The helpers of tests are tests too.
+//! Tests every codec on this machine against `reed-solomon-erasure`: all loss patterns, and unusual lengths and alignments.
+#![allow(clippy::unwrap_used)] // Also covers helpers, which clippy does not treat as tests.
 
 use proptest::prelude::*;
 use rand::rngs::StdRng;
@@ -11,7 +11,7 @@ use tenfour_erasure::{
 
 type Stripe = [Vec<u8>; 14];
 
-/// Random data, parity by `reed-solomon-erasure`.
+/// Builds a stripe of random data, with parity from `reed-solomon-erasure`.
 fn stripe(shard_bytes: usize, seed: u64) -> Stripe {
     let mut random = StdRng::seed_from_u64(seed);
     let mut shards: Stripe = std::array::from_fn(|_| vec![0; shard_bytes]);
@@ -30,7 +30,7 @@ fn lost(mask: u32) -> Vec<usize> {
     (0..14).filter(|shard| mask >> shard & 1 == 1).collect()
 }
 
-/// Loses the shards of `mask`, rebuilds those of `wanted` into buffers that begin `skew` bytes off, compares.
+/// Drops the shards in `mask`, rebuilds `requested` into buffers misaligned by `skew` bytes, and verifies them.
 fn rebuild(codec: &dyn Codec, stripe: &Stripe, mask: u32, requested: &[usize], skew: usize) {
     let shard_bytes = stripe[0].len();
     let present = std::array::from_fn(|shard| (mask >> shard & 1 == 0).then_some(&stripe[shard][..]));
@@ -65,7 +65,7 @@ fn all_1471_loss_patterns_of_every_codec() {
     }
 }
 
-/// The reference crate rebuilds the same bytes: the stripes above are its own, and so is what comes back.
+/// The reference crate can reconstruct the original data from our parity.
 #[test]
 fn the_reference_rebuilds_what_we_encode() {
     let original = stripe(64 * 5, 3);
@@ -99,7 +99,7 @@ fn rebuilds_a_subset_of_lost_shards() {
     }
 }
 
-/// Shards with their sums, without those of `mask`.
+/// Returns the shards with their checksums, except those in `mask`.
 fn sources<'a>(stripe: &'a Stripe, sums: &'a [BlockSums; 14], mask: u32) -> [Option<Source<'a>>; 14] {
     std::array::from_fn(|shard| {
         let source = Source { bytes: &stripe[shard], sums: &sums[shard] };
@@ -131,7 +131,7 @@ fn verified_reconstruction_of_all_loss_patterns() {
     }
 }
 
-/// Whichever shard is damaged, and wherever: it is named, and without it the others give the right bytes.
+/// Corruption anywhere in any shard is reported, and reconstruction without that shard succeeds.
 #[test]
 fn verified_reconstruction_reports_the_bad_shard() {
     let shard_bytes = 2 * 16384 + 64 * 7;
@@ -163,7 +163,7 @@ fn verified_reconstruction_reports_the_bad_shard() {
                 "{} reported {reported:?}",
                 codec.name()
             );
-            // Ten shards, the bad one among them, all have to be read.
+            // With only ten shards present, the corrupt one must be read.
             let others: Vec<usize> =
                 (0..14).filter(|shard| *shard != bad && *shard != lost).take(3).collect();
             let mask = others.iter().fold(1 << lost, |mask, shard| mask | 1 << shard);
@@ -176,7 +176,7 @@ fn verified_reconstruction_reports_the_bad_shard() {
                 codec.name()
             );
         }
-        // Too few sums are a bad shard too.
+        // A shard with too few checksums also counts as bad.
         let mut buffer = vec![0; shard_bytes];
         let mut rebuild = [Rebuilt { index: 0, bytes: &mut buffer, sums: BlockSums::new() }];
         let mut present = sources(&good, &sums, 0b11_1000_0000_0001);
@@ -211,7 +211,7 @@ fn update_adjusts_parity_for_changed_shard() {
     }
 }
 
-/// Encoding is linear: the 80 unit bits say all that there is to say about it.
+/// Encoding is linear, so the 80 unit bits determine it completely.
 #[test]
 fn encodes_all_80_basis_vectors() {
     for codec in all() {
@@ -239,7 +239,7 @@ fn encodes_all_80_basis_vectors() {
     }
 }
 
-/// Encodes in shards that begin `skews` bytes after a multiple of 64, and compares.
+/// Encodes with each shard offset by its skew from a 64-byte boundary, and verifies the result.
 fn check_encode(codec: &dyn Codec, stripe: &Stripe, skews: [usize; 14], with_sums: bool) {
     let shard_bytes = stripe[0].len();
     let mut buffers = skews.map(|skew| vec![0x5a; shard_bytes + skew + 63 + 9]);
@@ -273,7 +273,7 @@ fn lengths_around_block_and_cache_sizes() {
     for shard_bytes in [64, 16384 - 64, 16384, 16384 + 64, 3 * 16384 + 128, 299_584, 299_648, 1 << 20] {
         let stripe = stripe(shard_bytes, 5);
         for codec in all() {
-            // Stores around the cache are taken where the memory is 64-byte aligned.
+            // Non-temporal stores are used only if the memory is 64-byte aligned.
             check_encode(&*codec, &stripe, [0; 14], false);
             check_encode(&*codec, &stripe, [0; 14], true);
             check_encode(&*codec, &stripe, [3; 14], true);

@@ -1,4 +1,4 @@
-//! Fuzzes `tenfour_access::fuzz::policy`, which says what must hold.
+//! Fuzz target for `tenfour_access::fuzz::policy`.
 #![no_main]
 
 libfuzzer_sys::fuzz_target!(|bytes: &[u8]| {

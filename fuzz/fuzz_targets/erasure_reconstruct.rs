@@ -1,4 +1,4 @@
-//! Fuzzes `tenfour_erasure::fuzz::reconstruct`, which says what must hold.
+//! Fuzz target for `tenfour_erasure::fuzz::reconstruct`.
 #![no_main]
 
 libfuzzer_sys::fuzz_target!(|bytes: &[u8]| {

@@ -1,4 +1,4 @@
-//! Fuzzes `tenfour_s3::fuzz::chunked`, which says what must hold.
+//! Fuzz target for `tenfour_gateway::http::fuzz::chunked`.
 #![no_main]
 
 libfuzzer_sys::fuzz_target!(|bytes: &[u8]| {

@@ -1,4 +1,4 @@
-//! Fuzzes `tenfour_s3::fuzz::text`, which says what must hold.
+//! Fuzz target for `tenfour_gateway::http::fuzz::text`.
 #![no_main]
 
 libfuzzer_sys::fuzz_target!(|bytes: &[u8]| {

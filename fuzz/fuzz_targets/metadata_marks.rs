@@ -1,4 +1,4 @@
-//! Fuzzes `tenfour_metadata::fuzz::marks`, which says what must hold.
+//! Fuzz target for `tenfour_metadata::fuzz::marks`.
 #![no_main]
 
 libfuzzer_sys::fuzz_target!(|bytes: &[u8]| {

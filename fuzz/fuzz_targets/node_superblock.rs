@@ -1,4 +1,4 @@
-//! Fuzzes `tenfour_node::store::fuzz::superblock`, which says what must hold.
+//! Fuzz target for `tenfour_node::store::fuzz::superblock`.
 #![no_main]
 
 libfuzzer_sys::fuzz_target!(|bytes: &[u8]| {

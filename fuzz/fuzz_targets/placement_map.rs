@@ -1,4 +1,4 @@
-//! Fuzzes `tenfour_placement::fuzz::map`, which says what must hold.
+//! Fuzz target for `tenfour_placement::fuzz::map`.
 #![no_main]
 
 libfuzzer_sys::fuzz_target!(|bytes: &[u8]| {

@@ -1,4 +1,4 @@
-//! Fuzzes `tenfour_rdma::fuzz::message`, which says what must hold.
+//! Fuzz target for `tenfour_rdma::fuzz::message`.
 #![no_main]
 
 libfuzzer_sys::fuzz_target!(|bytes: &[u8]| {

@@ -1,4 +1,4 @@
-//! Fuzzes `tenfour_types::fuzz::messages`, which says what must hold.
+//! Fuzz target for `tenfour_types::fuzz::messages`.
 #![no_main]
 
 libfuzzer_sys::fuzz_target!(|bytes: &[u8]| {

@@ -1,4 +1,4 @@
-//! Fuzzes `tenfour_types::fuzz::names`, which says what must hold.
+//! Fuzz target for `tenfour_types::fuzz::names`.
 #![no_main]
 
 libfuzzer_sys::fuzz_target!(|bytes: &[u8]| {

@@ -1,4 +1,4 @@
-//! Fuzzes `tenfour_types::fuzz::rows`, which says what must hold.
+//! Fuzz target for `tenfour_types::fuzz::rows`.
 #![no_main]
 
 libfuzzer_sys::fuzz_target!(|bytes: &[u8]| {

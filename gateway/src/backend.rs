@@ -1,4 +1,4 @@
-//! The gateway as the [`Backend`] of the operations: its pipelines and its metadata handle, and what their errors mean to them.
+//! Implements [`Backend`] for the gateway, on top of its pipelines and metadata client, and converts their errors.
 
 use crate::Gateway;
 use crate::commit::{CommitError, QueryError};

@@ -1,14 +1,10 @@
-//! The DRAM cache: bytes that were read more than once lately, so that a hot object costs no node anything.
+//! An in-memory cache of recently and repeatedly read data, so that hot objects cause no load on the nodes.
 //!
-//! A key is a range of a stripe, by its id and a digest of its bytes, which never change. Every GET reads its manifest linearizably
-//! first, and that says which stripes are the object's now: so what is found here is never stale, and nothing has to be invalidated.
+//! The key is a range of a stripe, identified by its id and a digest of its immutable content. Every GET first reads its manifest linearizably, which determines the object's current stripes, so entries are never stale and need no invalidation.
 //!
-//! Two things keep a scan from flushing it: a range is taken in when it is read for the second time ([`Doorkeeper`]), and what was hit
-//! stays before what was not (`quick_cache`). The memory is ordinary, not registered: what a request leaves here must not keep others
-//! from theirs, and a hit is copied once into the client's way out as any other read is.
+//! Two mechanisms make it scan-resistant: a range is admitted only on its second read ([`Doorkeeper`]), and entries with hits are evicted last (`quick_cache`). It uses ordinary rather than registered memory, so that cached data never takes buffers from requests; a hit is copied once to the client, like any other read.
 //!
-//! Invariant: entries, with those that were evicted while somebody still sends them, are never more than the capacity, but for one entry
-//! of each thread; and no byte leaves that does not match the checksum that it was taken in with.
+//! Invariants: all entries, including evicted ones that are still being sent, exceed the capacity by at most one entry per thread; and data is served only if it matches the checksum computed on admission.
 
 use bytes::Bytes;
 use quick_cache::sync::Cache as Table;
@@ -22,38 +18,37 @@ use tenfour_ops::counters::{Counters, count};
 use tenfour_types::limits::CRC_BLOCK_BYTES;
 use tenfour_types::{Digest, StripeId};
 
-/// The longest range that is kept, bytes: of longer ones the nodes' work is small beside the bytes'.
+/// Maximum size of a cached range. For longer ones, the nodes' overhead is small relative to the transfer.
 pub(crate) const CACHED_BYTES_MAX: usize = 1 << 20;
-/// What an entry takes beside its bytes, about.
+/// Approximate overhead of an entry.
 const ENTRY_BYTES: usize = 256;
-/// The table is one for each so many bytes of the capacity, at most [`SHARDS_MAX`]: each has to hold several entries.
+/// Capacity per table shard, so that each can hold several entries. There are at most [`SHARDS_MAX`] shards.
 const BYTES_PER_SHARD: usize = 16 * CACHED_BYTES_MAX;
 const SHARDS_MAX: usize = 64;
-/// Of the capacity, so much is for entries that were evicted and are still being sent: a sixteenth.
+/// One sixteenth of the capacity is reserved for evicted entries that are still being sent.
 const EVICTED_IN_USE_DIVISOR: usize = 16;
-/// Ranges that were read once and are remembered for it.
+/// Number of once-read ranges that the doorkeeper can remember.
 const DOORKEEPER_ENTRIES: usize = 1 << 16;
 
-/// The same in every run: nobody chooses the names of stripes.
+/// A fixed-key hasher is safe here, because clients cannot choose stripe ids.
 type RangeHasher = BuildHasherDefault<DefaultHasher>;
 
-/// A range of a stripe's data bytes. Who trusts ids alone trusts that none was ever given out twice, over every restore of metadata.
+/// A range of a stripe's data. It includes a digest, so that it stays unique even if a metadata restore causes a stripe id to be reused.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub(crate) struct StripeRange {
     pub(crate) stripe: StripeId,
-    /// Of a parity shard, and so of all data.
+    /// Digest of a parity shard, which depends on all the data.
     pub(crate) digest: Digest,
     pub(crate) first: u32,
     pub(crate) end: u32,
 }
 
-/// The cache of one gateway.
 pub(crate) struct Cache {
-    /// None when it is off.
+    /// `None` if the cache is disabled.
     table: Option<Table<StripeRange, Entry, ByteWeighter, RangeHasher>>,
     doorkeeper: Doorkeeper,
     counters: Arc<Counters>,
-    /// All entries that live, here or on their way out, at most `capacity_bytes`.
+    /// Size of all live entries, including evicted ones that are still being sent. At most `capacity_bytes`.
     used_bytes: Arc<AtomicU64>,
     capacity_bytes: u64,
 }
@@ -61,7 +56,7 @@ pub(crate) struct Cache {
 #[derive(Clone)]
 struct Entry {
     bytes: Bytes,
-    /// Of each block of [`CRC_BLOCK_BYTES`].
+    /// One per block of [`CRC_BLOCK_BYTES`].
     checksums: Arc<[u64]>,
 }
 
@@ -75,7 +70,7 @@ impl Weighter<StripeRange, Entry> for ByteWeighter {
 }
 
 impl Cache {
-    /// Of so many bytes; 0: none.
+    /// A capacity of 0 disables the cache.
     pub(crate) fn new(capacity_bytes: usize, counters: Arc<Counters>) -> Self {
         let table_bytes = capacity_bytes - capacity_bytes / EVICTED_IN_USE_DIVISOR;
         let options = OptionsBuilder::new()
@@ -96,7 +91,7 @@ impl Cache {
         }
     }
 
-    /// The bytes of `wanted`, a part of `extent`, when either is here.
+    /// Returns the bytes of `requested`, a subrange of `extent`, if either range is cached.
     pub(crate) fn get(&self, extent: StripeRange, requested: StripeRange) -> Option<Bytes> {
         let table = self.table.as_ref()?;
         let candidates = [extent, requested].into_iter().take(if extent == requested { 1 } else { 2 });
@@ -115,12 +110,12 @@ impl Cache {
         None
     }
 
-    /// Takes in what was just read and verified, if it was read before.
+    /// Caches data that has just been read and verified, if the range was read before.
     pub(crate) fn offer(&self, range: StripeRange, parts: &[Bytes]) {
         let Some(table) = &self.table else { return };
         count(&self.counters.cache_misses);
         let bytes = (range.end - range.first) as usize;
-        // Of those who have read it together only the first few copy it.
+        // Of concurrent readers of a range, only the first few copy it.
         if bytes > CACHED_BYTES_MAX || !self.doorkeeper.check_and_insert(&range) || table.contains_key(&range)
         {
             return;
@@ -130,7 +125,7 @@ impl Cache {
         self.counters.cache_bytes.store(table.weight(), Ordering::Relaxed);
     }
 
-    /// A copy of its own, when there is room; what went wrong while it was copied is found out.
+    /// Copies `parts` into a new entry, and verifies the copy. Returns `None` if there is no space or the copy does not match.
     fn copy(&self, bytes: usize, parts: &[Bytes]) -> Option<Entry> {
         let weight = (bytes + ENTRY_BYTES) as u64;
         let charge = MemoryCharge { bytes: self.used_bytes.clone(), weight };
@@ -150,7 +145,7 @@ impl Cache {
 }
 
 impl Entry {
-    /// Whether the blocks around a range are as they were taken in.
+    /// Whether the blocks that cover `range` still match their checksums.
     fn is_intact(&self, range: &Range<usize>) -> bool {
         let first = range.start / CRC_BLOCK_BYTES;
         let end = range.end.next_multiple_of(CRC_BLOCK_BYTES).min(self.bytes.len());
@@ -159,7 +154,7 @@ impl Entry {
     }
 }
 
-/// An entry's memory, counted as long as anybody has it.
+/// An entry's buffer, which counts against the capacity until its last reference is dropped.
 struct TrackedBuffer {
     bytes: Vec<u8>,
     _charge: MemoryCharge,
@@ -182,8 +177,7 @@ impl Drop for MemoryCharge {
     }
 }
 
-/// Remembers which ranges were read, each in one place, until another one takes it: what is read again within some ten thousand other
-/// ranges is known.
+/// A direct-mapped filter of recently read ranges. A range is remembered until another one takes its slot, typically for tens of thousands of reads.
 struct Doorkeeper {
     hasher: RangeHasher,
     slots: Box<[AtomicU32]>,
@@ -194,7 +188,7 @@ impl Doorkeeper {
         Self { hasher: RangeHasher::default(), slots: (0..slots).map(|_| AtomicU32::new(0)).collect() }
     }
 
-    /// Whether it was here lately; from now on it was.
+    /// Records a read of `range`, and returns whether it had been read recently.
     fn check_and_insert(&self, range: &StripeRange) -> bool {
         let hash = self.hasher.hash_one(range);
         let tag = (hash >> 32) as u32;
@@ -223,7 +217,7 @@ mod tests {
         (0..length).map(|at| (at as u64).wrapping_mul(seed.wrapping_mul(2) + 1) as u8).collect()
     }
 
-    /// Reads as a GET does: from here, or else from the nodes.
+    /// Reads as a GET does, from the cache or else from simulated nodes. Returns whether it was a hit.
     fn read(cache: &Cache, counter: u64, length: usize) -> bool {
         let (range, bytes) = (stripe_range(counter, 0..length), bytes(counter, length));
         match cache.get(range, range) {
@@ -308,7 +302,7 @@ mod tests {
                 read(&cache, object, 4 * KIB);
             });
         }
-        // Ten times the capacity, every object twice: as a job reads that goes through its data and soon once more.
+        // Scan ten times the capacity, reading every object twice in quick succession.
         for object in 1000..11_000 {
             read(&cache, object, 4 * KIB);
             read(&cache, object, 4 * KIB);

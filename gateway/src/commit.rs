@@ -1,8 +1,6 @@
-//! One command to an index group, or one question: authorised by a version of buckets and users that is not older than the answer.
+//! Sends commands and queries to an index group, ensuring that each is authorised against a configuration (buckets and users) at least as new as the response.
 //!
-//! A command runs in a task of its own from the moment it is sent, so that a client that hangs up leaves no command whose
-//! fate nobody asked for. Invariant: a ticket is decided only when the reply was seen. An unknown outcome stays open, and holds
-//! the lease's watermark back, until [`PendingCommand::resolve_outcome`] has heard it.
+//! Once sent, a command runs in its own task, so its outcome is processed even if the client disconnects. Invariant: a ticket is decided only after the reply has been seen. A command with an unknown outcome stays open, and holds back the lease's watermark, until [`PendingCommand::resolve_outcome`] has learned the result.
 
 use crate::failpoints;
 use crate::gateway::Gateway;
@@ -20,26 +18,24 @@ use tenfour_types::{BucketId, CommandId, ConfigVersion, MetaGroupId, ObjectKey, 
 use thiserror::Error;
 use tokio::time::sleep;
 
-/// Rounds of authorising again before a request is given up: each needs a change of buckets or users in between, or others who take the
-/// room in a bucket with a quota.
+/// Maximum number of attempts. Each retry requires a concurrent change to buckets or users, or other writers using up a bucket's quota.
 const ROUNDS_MAX: usize = 8;
-/// At [`failpoints::COMMITTING`] the process lives on for so long, so that the commit can reach metadata.
+/// Delay before the [`failpoints::COMMITTING`] failpoint fires, so that the commit can reach the metadata service.
 const COMMITTING_PAUSE: Duration = Duration::from_millis(2);
-/// How often metadata is asked what came of a command that it did not answer.
+/// Interval between attempts to resolve a command's unknown outcome.
 const RESOLVE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// Why a command was not done. Nothing happened, unless it says that the outcome is unknown.
+/// Error of a commit. Nothing was changed, unless the outcome is unknown.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum CommitError {
-    /// May not.
     #[error(transparent)]
     Access(#[from] AccessError),
-    /// The group refused.
+    /// The group rejected the command.
     #[error(transparent)]
     Rejected(IndexRejection),
-    /// Metadata cannot be reached; nothing was changed.
+    /// The metadata service is unreachable.
     #[error("metadata service unavailable: {0}")]
     Metadata(String),
-    /// No answer came: done wholly or not at all.
+    /// No reply arrived; the command was applied either completely or not at all.
     #[error("the outcome is unknown: timed out waiting for the metadata service")]
     OutcomeUnknown,
 }
@@ -62,13 +58,12 @@ impl CommitError {
     }
 }
 
-/// Why a question was not answered.
+/// Error of an index query.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum QueryError {
-    /// May not.
     #[error(transparent)]
     Access(#[from] AccessError),
-    /// Metadata cannot be reached.
+    /// The metadata service is unreachable.
     #[error("metadata service unavailable: {0}")]
     Metadata(String),
 }
@@ -80,7 +75,7 @@ impl QueryError {
     }
 }
 
-/// What a request was authorised by, and for.
+/// The configuration version that authorised a request, and the request's bucket.
 #[derive(Clone)]
 pub(crate) struct Authorised {
     pub(crate) config: ConfigVersion,
@@ -88,8 +83,7 @@ pub(crate) struct Authorised {
 }
 
 impl Gateway {
-    /// Commits one command to the index group of a key. `command` is asked again, with a new id, when the authorisation
-    /// turned out to be old.
+    /// Commits one command to the index group of `key`. `command` is called again, with a new id, if the authorisation turns out to be stale.
     pub async fn commit<F>(
         &self,
         authoriser: &dyn Authorise,
@@ -105,7 +99,7 @@ impl Gateway {
             .map(|(_, done)| done)
     }
 
-    /// The same, for stripes of a bucket's group that were written before: another incarnation of the bucket is another bucket.
+    /// Like `commit`, for a command that references stripes already written to the bucket's group. Fails if the bucket was recreated and is no longer `expected_bucket`.
     pub(crate) async fn commit_stripes<F>(
         &self,
         authoriser: &dyn Authorise,
@@ -145,7 +139,7 @@ impl Gateway {
         Err(CommitError::Metadata("too many concurrent changes to buckets and users".to_owned()))
     }
 
-    /// Asks an index group; the answer was authorised by a version of buckets and users not older than its own.
+    /// Queries an index group. The request is authorised against a configuration at least as new as the response.
     pub async fn index_query<F>(
         &self,
         authoriser: &dyn Authorise,
@@ -157,7 +151,7 @@ impl Gateway {
         self.query_at(authoriser, query).await.map(|(_, response, _)| response.response)
     }
 
-    /// The same, with the ticket that keeps what was found readable.
+    /// Like `index_query`, but also returns the ticket that keeps the result's data readable.
     pub(crate) async fn query_at<F>(
         &self,
         authoriser: &dyn Authorise,
@@ -177,7 +171,7 @@ impl Gateway {
             }
             let bucket = authorised.bucket.id;
             authorised = self.authorise_again(authoriser, response.config).await?;
-            // The same incarnation of the bucket: what was answered is still the answer.
+            // The bucket was not recreated, so the response is still valid.
             if authorised.bucket.id == bucket && response.config <= authorised.config {
                 return Ok((authorised, response, ticket));
             }
@@ -185,7 +179,7 @@ impl Gateway {
         Err(QueryError::Metadata("too many concurrent changes to buckets and users".to_owned()))
     }
 
-    /// By the cached version, or, when that one refuses, by the newest.
+    /// Authorises against the cached configuration, and against the latest one if that fails.
     pub(crate) async fn authorise(&self, authoriser: &dyn Authorise) -> Result<Authorised, QueryError> {
         match check(authoriser, &self.metadata().config()) {
             Ok(authorised) => Ok(authorised),
@@ -193,7 +187,7 @@ impl Gateway {
         }
     }
 
-    /// By the newest version, which is at least `known`.
+    /// Authorises against a configuration of at least `min_version`. Version 0 forces a refresh.
     async fn authorise_again(
         &self,
         authoriser: &dyn Authorise,
@@ -215,7 +209,7 @@ fn check(authoriser: &dyn Authorise, config: &Arc<Config>) -> Result<Authorised,
     })
 }
 
-/// A command on its way, with everything that its fate decides.
+/// A command in flight, with the tickets that its outcome decides.
 struct PendingCommand {
     gateway: Gateway,
     group: MetaGroupId,
@@ -225,14 +219,14 @@ struct PendingCommand {
 }
 
 impl PendingCommand {
-    /// What came of it; and the stripes again, when the command was refused in a way that another one may name them.
+    /// Runs the command in its own task. Also returns the stripe tickets, if the rejection allows another command to reference them.
     async fn execute(
         self,
         envelope: Envelope<IndexCommand>,
     ) -> (Result<IndexDone, CommitError>, Vec<StripeTicket>) {
         match trace::timed("commit", tokio::spawn(self.send(envelope))).await {
             Ok(decided) => decided,
-            // A panic, or the runtime ends: the tickets went with it, undecided.
+            // The task panicked or the runtime is shutting down; the tickets were dropped undecided.
             Err(_) => (Err(CommitError::OutcomeUnknown), Vec::new()),
         }
     }
@@ -252,7 +246,7 @@ impl PendingCommand {
         self.handle_reply(reply)
     }
 
-    /// What follows from an answer, or from none.
+    /// Decides the tickets according to the reply, or its absence.
     fn handle_reply(
         mut self,
         reply: Result<IndexReply, MetadataError>,
@@ -263,14 +257,14 @@ impl PendingCommand {
                 self.stripes.into_iter().for_each(StripeTicket::committed);
                 (Ok(done), Vec::new())
             }
-            // An earlier sending of it may have happened.
+            // An earlier transmission of the command may have been applied.
             Ok(Err(IndexRejection::LeaseEnded)) => {
                 self.gateway.shared.renew_lease(self.ticket.id().lease);
                 (Err(CommitError::OutcomeUnknown), Vec::new())
             }
             Ok(Err(rejection @ (IndexRejection::StaleConfig { .. } | IndexRejection::QuotaExceeded(_)))) => {
                 self.ticket.decided();
-                // Here, since who sent it may have gone: then they are dropped, and that gives them up.
+                // Mark them here, because the caller may be gone, in which case dropping the tickets abandons the stripes.
                 self.stripes.iter_mut().for_each(StripeTicket::mark_commit_rejected);
                 (Err(CommitError::Rejected(rejection)), self.stripes)
             }
@@ -291,14 +285,13 @@ impl PendingCommand {
         }
     }
 
-    /// Finds out what came of a command that nobody answered, for as long as that takes.
+    /// Resolves the outcome of a command that got no reply, retrying for as long as the lease lasts.
     ///
-    /// A command of the same name is sent that changes nothing: it lets go of an upload that nobody began. Metadata answers a name once,
-    /// so this is told what came of the first, or takes its place: then the first will not happen any more.
+    /// Sends a no-op with the same command id: an abort of an upload that does not exist. The metadata service applies each id only once, so the no-op either returns the original's reply, or takes its place and prevents it from being applied later.
     async fn resolve_outcome(self) {
         let (id, (bucket, key)) = (self.ticket.id(), self.object.clone());
         let command = IndexCommand::AbortUpload { bucket, key, upload: UploadId(id) };
-        // Whatever buckets and users there are.
+        // Valid under any configuration version.
         let envelope = Envelope { id, config: ConfigVersion(u64::MAX), command };
         loop {
             sleep(RESOLVE_RETRY_INTERVAL.scaled()).await;
@@ -314,7 +307,7 @@ impl PendingCommand {
     }
 }
 
-/// Lets the commit run for a moment, then counts this as the point reached.
+/// Triggers the failpoint when the commit finishes or after a short delay, whichever is first.
 async fn failpoint_during<F: Future>(commit: F) -> F::Output {
     let mut commit = std::pin::pin!(commit);
     tokio::select! {

@@ -1,12 +1,11 @@
-//! Named places of the PUT protocol at which a test ends the process, to see what a crash there leaves behind.
+//! Failpoints in the PUT protocol, at which tests abort the process to check what a crash leaves behind.
 //!
-//! `TENFOUR_STOP_AT=NAME` aborts the first time that NAME is reached, `NAME:3` the third time. The environment is read once;
-//! without the variable a point costs one load.
+//! `TENFOUR_STOP_AT=NAME` aborts the first time that NAME is reached, `NAME:3` the third time. The environment is read once; without the variable, a failpoint costs one load.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// A stripe has its id, nothing of the body was received.
+/// A stripe has its id, but none of the body has been received.
 pub const LEASED: &str = "put.leased";
 /// A stripe's bytes are in memory.
 pub const RECEIVED: &str = "put.received";
@@ -14,7 +13,7 @@ pub const RECEIVED: &str = "put.received";
 pub const ENCODED: &str = "put.encoded";
 /// A stripe has its row and its staging credits.
 pub const CREDITED: &str = "put.credited";
-/// Before each of the 14 shards is sent: the time *k* + 1 is after *k* shards.
+/// Before each of the 14 shards is sent: hit *k* + 1 comes after *k* shards.
 pub const SENDING: &str = "put.sending";
 /// All 14 shards of a stripe were sent.
 pub const SENT: &str = "put.sent";
@@ -22,12 +21,12 @@ pub const SENT: &str = "put.sent";
 pub const DURABLE: &str = "put.durable";
 /// The whole body was received and verified, nothing is committed.
 pub const VERIFIED: &str = "put.verified";
-/// The commit is on its way to metadata, no answer has come.
+/// The commit was sent to the metadata service, which has not responded.
 pub const COMMITTING: &str = "put.committing";
-/// The commit was answered, the client was not.
+/// The commit succeeded, but the client has no response yet.
 pub const COMMITTED: &str = "put.committed";
 
-/// All points, in the order of the protocol.
+/// All failpoints, in protocol order.
 pub const NAMES: [&str; 10] =
     [LEASED, RECEIVED, ENCODED, CREDITED, SENDING, SENT, DURABLE, VERIFIED, COMMITTING, COMMITTED];
 
@@ -47,12 +46,12 @@ fn parse(text: &str) -> Failpoint {
     Failpoint { name: name.to_owned(), times_left: AtomicU64::new(times.parse().unwrap_or(1).max(1)) }
 }
 
-/// Whether the process is to end at this point.
+/// Returns whether this failpoint is configured.
 pub fn is_armed(name: &str) -> bool {
     configured().is_some_and(|failpoint| failpoint.name == name)
 }
 
-/// Ends the process when this is where, and the time at which, it is to end.
+/// Aborts the process if this failpoint is configured and its count is reached.
 pub fn reached(name: &str) {
     let Some(failpoint) = configured().filter(|failpoint| failpoint.name == name) else { return };
     if failpoint.times_left.fetch_sub(1, Ordering::Relaxed) == 1 {

@@ -1,8 +1,6 @@
-//! The fan-out: one encoded stripe becomes 14 durable shards, or an error. Never fewer.
+//! The write fan-out: stores an encoded stripe as 14 durable shards, or fails. It never succeeds with fewer.
 //!
-//! All 14 records are posted at one moment, when each of their nodes has a staging slot free. A shard that is refused, whose node
-//! is lost, or whose answer is overdue, is written to a substitute as well; the first durable answer is named,
-//! the other copy is garbage. A node that knows a newer map refuses a shard whose place has moved: the fan-out goes on by that map. The value that says "durable" ([`DurableStripe`]) can only be made of 14 answers of nodes.
+//! All 14 records are posted together, once each of their nodes has a free staging slot. If a shard is rejected, its node is lost, or its response is overdue, the shard is also written to a substitute. The first durable copy is recorded, and the other becomes garbage. A node with a newer map rejects a shard whose slot has moved; the fan-out then continues with that map. A [`DurableStripe`] can only be built from 14 node acknowledgements.
 
 mod availability;
 mod placement;
@@ -31,18 +29,17 @@ use tenfour_types::shard_service::ShardError;
 use tenfour_types::{Epoch, NodeId, Override, ShardIndex, StripeRow, TargetId};
 use tokio::time::{Instant, sleep_until, timeout};
 
-/// How long a shard's own target may stay without an answer when another copy is durable already, but where it narrows the
-/// spread of the stripe over nodes.
+/// How long to wait for a shard's first-choice target when a substitute copy is already durable, but would narrow the stripe's spread over nodes.
 const HOME_GRACE: Duration = Duration::from_millis(500);
 /// Targets tried for one shard before the write fails.
 const ATTEMPTS_MAX: usize = 8;
 
-/// Why a stripe has not 14 durable shards.
+/// Why a stripe could not be stored as 14 durable shards.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum FanoutError {
     #[error("{0}")]
     Unavailable(String),
-    /// With the disks that are.
+    /// Too many disks are full. The message names them.
     #[error("{0}")]
     Full(String),
 }
@@ -54,7 +51,7 @@ impl From<StripeError> for FanoutError {
     }
 }
 
-/// A stripe of which 14 shards are durable, and where.
+/// A stripe with 14 durable shards, and their locations.
 pub(crate) struct DurableStripe {
     row: StripeRow,
     transports: Transports,
@@ -84,18 +81,18 @@ impl DurableStripe {
         Self { row, transports }
     }
 
-    /// What carried its shards.
+    /// Returns the transports that carried the shards.
     pub(crate) fn transports(&self) -> Transports {
         self.transports
     }
 
-    /// The row to commit.
+    /// Returns the stripe row to commit.
     pub(crate) fn into_row(self) -> StripeRow {
         self.row
     }
 }
 
-/// Writes a stripe; `begun` sees it, from when on its bytes stay as they are.
+/// Writes a stripe to the nodes. `on_start` is called with the stripe as soon as its bytes are final.
 pub(crate) async fn fan_out(
     shared: &Shared,
     encoded: EncodedStripe,
@@ -143,59 +140,58 @@ pub(crate) async fn fan_out(
     }
 }
 
-/// All 14, or nothing.
+/// Returns all 14 values, or `None` if any is missing.
 fn all_present<T>(parts: [Option<T>; TOTAL_SHARDS]) -> Option<[T; TOTAL_SHARDS]> {
     let parts: Vec<T> = parts.into_iter().flatten().collect();
     parts.try_into().ok()
 }
 
-/// One shard written, or to be written, to one target.
+/// One attempt to write a shard to a target.
 struct Attempt<'a> {
     index: ShardIndex,
     target: TargetId,
-    /// Of the map by which it was written.
+    /// Epoch of the map used for this attempt.
     epoch: Epoch,
     since: Instant,
-    /// Answered, or not even posted.
+    /// Set once a response has arrived, or if posting failed.
     finished: bool,
-    /// The memory of a copy, until then.
+    /// The buffer of a copied shard, held until the attempt finishes.
     spare: Option<SpareGuard<'a>>,
 }
 
 struct Fanout<'a> {
     shared: &'a Shared,
-    /// The placement is that of this map: it is what the stripe is committed by.
+    /// The map that `placement` is based on. The stripe is committed with its epoch.
     map: Arc<ClusterMap>,
     placement: Placement,
-    /// No more than this is asked of the placement's spread later on.
+    /// The tolerance required at placement time. Later spread checks require no more than this.
     min_tolerance: Tolerance,
     stripe: &'a AddressedStripe,
     inbox: Arc<Inbox<StoreResponse>>,
     attempts: Vec<Attempt<'a>>,
     durable: [Option<(TargetId, Stored)>; TOTAL_SHARDS],
-    /// Durable on a node that holds another shard of this stripe, while the shard's own target may still answer.
+    /// Durable copies on a node that already holds another shard of this stripe. Held in reserve while the first-choice target may still respond.
     standby: [Option<(TargetId, Stored)>; TOTAL_SHARDS],
-    /// Shards that want another target.
+    /// Shards that need another target.
     needs_target: VecDeque<ShardIndex>,
-    /// Targets that failed a shard of this stripe.
+    /// Targets that failed to store a shard of this stripe.
     failed: Vec<TargetId>,
-    /// Shards that were refused since this map is out of date, and wait for a newer one.
+    /// Shards that were rejected because `map` is stale, and are waiting for a newer one.
     stale: Vec<ShardIndex>,
-    /// Shards that a newer map has placed again, elsewhere or on the same target: written there first.
+    /// Shards whose next attempt goes to their assigned target before any substitute, such as those that a newer map has placed again.
     moved: Vec<ShardIndex>,
-    /// What the shards went by.
+    /// The transports used so far.
     transports: Transports,
 }
 
-/// A substitute's staging slot and the memory for the copy.
+/// A substitute's staging slot and the buffer for the shard's copy, or `None` if they could not be acquired in time.
 type Acquired<'a> = (ShardIndex, TargetId, Option<(Credit, Spare<'a>)>);
 type Acquiring<'a> = Pin<Box<dyn Future<Output = Acquired<'a>> + Send + 'a>>;
-/// A newer map, if there is one.
+/// Resolves to a newer map, if there is one.
 type MapRefresh<'a> = Pin<Box<dyn Future<Output = Option<Arc<ClusterMap>>> + Send + 'a>>;
 
 impl<'a> Fanout<'a> {
-    /// Posts what has a slot. The rest, whose node has fewer slots than shards to take, waits for one there before another target is taken: a
-    /// stripe with two shards on a disk survives less.
+    /// Posts the shards that have a staging slot. If a node has fewer slots than shards, the rest first wait for a slot there before trying a substitute, because two shards on one disk lower the stripe's tolerance.
     fn post_initial(&mut self, credits: Vec<Option<Credit>>) {
         for ((index, target), credit) in ShardIndex::all().zip(self.placement.initial).zip(credits) {
             failpoints::reached(failpoints::SENDING);
@@ -231,7 +227,7 @@ impl<'a> Fanout<'a> {
         }
     }
 
-    /// Takes answers, hedges what is overdue, replaces what failed.
+    /// Processes responses until all shards are durable, hedging overdue writes and replacing failed ones.
     async fn wait_until_durable(&mut self, deadline: Instant) -> Result<(), FanoutError> {
         let inbox = self.inbox.clone();
         let mut acquiring: Option<Acquiring<'a>> = None;
@@ -244,7 +240,7 @@ impl<'a> Fanout<'a> {
             if map_refresh.is_none() && !self.stale.is_empty() {
                 map_refresh = Some(Box::pin(self.shared.newer_map(self.map.epoch)));
             }
-            // One wake for all the first answers; later, for each.
+            // Wake once for all initial responses. After any extra attempt, wake for each response.
             let outstanding = self.attempts.iter().filter(|attempt| !attempt.finished).count();
             let at_least = if self.attempts.len() > TOTAL_SHARDS { 1 } else { outstanding };
             tokio::select! {
@@ -301,7 +297,7 @@ impl<'a> Fanout<'a> {
         }
     }
 
-    /// Those who have not answered when all is durable are most likely why it took long.
+    /// Traces the attempts that are still outstanding, which are the likeliest cause of a slow write.
     fn trace_late(&self) {
         for Attempt { index, target, since, .. } in self.attempts.iter().filter(|attempt| !attempt.finished) {
             trace::shard("store shard", since.into_std(), || {
@@ -311,8 +307,7 @@ impl<'a> Fanout<'a> {
         }
     }
 
-    /// The first durable answer is named, unless it narrows the stripe's spread and the shard's own target is only late: then
-    /// that one has [`HOME_GRACE`] to answer, since a stripe with two shards on a node survives the loss of fewer nodes.
+    /// Accepts the first durable copy of a shard. If that copy would narrow the stripe's spread and the first-choice target is merely late, keeps it as a standby for [`HOME_GRACE`], because a stripe with two shards on one node survives fewer node losses.
     fn record_stored(&mut self, index: ShardIndex, target: TargetId, stored: Stored) {
         let is_standby = self.reduces_spread(index, target) && self.is_home_pending(index);
         let slots = if is_standby { &mut self.standby } else { &mut self.durable };
@@ -321,7 +316,7 @@ impl<'a> Fanout<'a> {
         }
     }
 
-    /// Names the stand-ins whose shard's own target has failed, or had its time.
+    /// Accepts standby copies whose first-choice target has failed or exceeded its grace period.
     fn promote_standbys(&mut self) {
         for index in ShardIndex::all() {
             if self.is_open(index)
@@ -350,7 +345,7 @@ impl<'a> Fanout<'a> {
         first.is_some_and(|attempt| !attempt.finished && attempt.since.elapsed() < HOME_GRACE.scaled())
     }
 
-    /// Every shard whose newest attempt is overdue is written elsewhere too.
+    /// Requests a substitute for every shard whose latest attempt is overdue.
     fn hedge(&mut self) {
         let late_after = self.shared.nodes.store_hedge_delay();
         for index in ShardIndex::all() {
@@ -375,7 +370,7 @@ impl<'a> Fanout<'a> {
         }
     }
 
-    /// Begins to take what the next shard needs that wants another target.
+    /// Picks a target for the next shard that needs one, and starts acquiring a staging slot and buffer for it.
     fn acquire_next(&mut self, deadline: Instant) -> Result<Option<Acquiring<'a>>, FanoutError> {
         while let Some(index) = self.needs_target.pop_front() {
             if !self.is_open(index) {
@@ -402,7 +397,7 @@ impl<'a> Fanout<'a> {
     }
 
     fn handle_acquired(&mut self, (index, target, acquired): Acquired<'a>) {
-        // Nothing in time: another one may be quicker.
+        // No slot or buffer was available in time; another target may be faster.
         let Some((credit, mut spare)) = acquired else { return self.request_substitute(index) };
         if !self.is_open(index) {
             return;
@@ -416,7 +411,7 @@ impl<'a> Fanout<'a> {
         }
     }
 
-    /// A node knows that the shard's place has moved since the map of this epoch.
+    /// Handles a node's report that the shard's slot has moved since `epoch`.
     fn handle_stale_map(&mut self, index: ShardIndex, epoch: Epoch) {
         count(&self.shared.counters.stale_views);
         if self.map.epoch == epoch {
@@ -426,7 +421,7 @@ impl<'a> Fanout<'a> {
         self.request_substitute(index);
     }
 
-    /// Goes on by a newer map; without one, shards that were refused want other targets.
+    /// Continues with a newer map. If there is none, the rejected shards go to substitutes.
     fn apply_map(&mut self, newer: Option<Arc<ClusterMap>>) {
         let stale = std::mem::take(&mut self.stale);
         if let Some(map) = newer
@@ -449,7 +444,7 @@ async fn acquire(
     max_wait: Duration,
 ) -> Acquired<'_> {
     let acquired = timeout(max_wait, async {
-        // The spare first: a slot that waits for memory would keep others waiting.
+        // Acquire the buffer first: holding a slot while waiting for memory would block other writes.
         let spare = shared.memory.spare(bytes).await;
         let credit = shared.nodes.credits().acquire_all(&[node]).await.ok()?.pop()?;
         Some((credit, spare))

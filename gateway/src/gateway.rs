@@ -1,6 +1,6 @@
-//! The gateway as a whole: what it is started with, and what can be asked of it.
+//! The gateway's configuration, startup, shutdown and top-level handle.
 //!
-//! It holds no state that cannot be lost: a lease, caches with their versions, connections. Everything here is cheap to clone.
+//! A gateway holds only state that may be lost: a lease, versioned caches and connections. Its handles are cheap to clone.
 
 use crate::cache::Cache;
 use crate::etag::{EtagFactory, EtagKind};
@@ -35,75 +35,69 @@ use tenfour_types::limits::NODE_DOWN_AFTER_MS;
 use tenfour_types::{ClusterId, HostPort, Scaled};
 use thiserror::Error;
 
-/// Registered memory, unless said otherwise, bytes.
+/// Default size of the registered memory pool.
 pub const POOL_BYTES_DEFAULT: usize = 256 << 20;
-/// The least registered memory: one full stripe, and the spares.
+/// Minimum size of the registered memory pool: one full stripe plus the spare buffers.
 pub const POOL_BYTES_MIN: usize = 32 << 20;
-/// Memory for bytes of hot objects, unless said otherwise, bytes.
+/// Default size of the cache for hot objects.
 pub const CACHE_BYTES_DEFAULT: usize = 256 << 20;
-/// A gateway that starts waits so long for its first connections to nodes.
+/// How long a starting gateway waits for its first connections to nodes.
 const FIRST_CONNECTIONS_WAIT: Duration = Duration::from_secs(3);
 
-/// What a gateway is started with. Times are those of an ordinary machine: they are multiplied by the process's
-/// [`tenfour_types::TimeScale`].
+/// Gateway configuration. Timeouts and delays are nominal values, which are multiplied by the process's [`tenfour_types::TimeScale`].
 #[derive(Clone, Debug)]
 pub struct GatewayConfig {
-    /// Its name in the cluster: of no other gateway that runs, and the same at every start, since a gateway ends what an
-    /// earlier life of its name has left undecided. By default one that is made up, and takes nothing over.
+    /// Must be unique among running gateways and stable across restarts, because a gateway aborts the undecided operations of its predecessor with the same name. The default is a random name, which has no predecessor.
     pub name: String,
-    /// The cluster.
     pub cluster: ClusterId,
-    /// What its members prove to each other.
+    /// The secret with which cluster members authenticate each other.
     pub cluster_key: ClusterKey,
-    /// Metadata replicas.
+    /// Addresses of the metadata replicas.
     pub metadata_peers: Vec<HostPort>,
-    /// A request to metadata is given up after this. Default 10 s.
+    /// Timeout of a metadata request. Default 10 s.
     pub metadata_deadline: Duration,
-    /// What carries shards to and from the nodes. Default `auto`: of the endpoints that a node has registered, the first that a
-    /// connection can be had to.
+    /// Transport for shard traffic. The default, `auto`, uses the first of a node's registered endpoints that accepts a connection.
     pub fabric: Fabric,
-    /// A node that is reached by less than its best endpoint is tried at the better ones every so often. Default 15 s.
+    /// Interval between attempts to move a node's connection to a better endpoint. Default 15 s.
     pub fabric_upgrade_interval: Duration,
-    /// Registered memory, bytes: what all requests together may hold. Default 256 MiB.
+    /// Size of the registered memory pool that all requests share. Default 256 MiB.
     pub pool_bytes: usize,
-    /// Memory for bytes of objects that are read again and again, bytes; 0: none are kept. Default 256 MiB.
+    /// Size of the cache for hot objects; 0 disables it. Default 256 MiB.
     pub cache_bytes: usize,
-    /// Who encodes.
+    /// The erasure codec.
     pub codec: Arc<dyn Codec>,
-    /// What ETags are. Default MD5.
+    /// How ETags are computed. Default MD5.
     pub etag: EtagKind,
-    /// A node that left requests unanswered for so long is taken for down until it answers. Default 3 s.
+    /// A node that has not responded to requests for this long is treated as down until it responds. Default 3 s.
     pub node_down_after: Duration,
-    /// A shard is written elsewhere too, or read from others, after at least so long. Default 75 ms.
+    /// Minimum delay before a shard write or read is hedged. Default 75 ms.
     pub hedge_min: Duration,
-    /// And after at most so long, however slow the nodes are. Default 1 s.
+    /// Maximum delay before hedging, however slow the nodes are. Default 1 s.
     pub hedge_max: Duration,
-    /// The 14 shards of a stripe are durable after so long, or the write fails. Default 30 s.
+    /// Timeout for making all 14 shards of a stripe durable. Default 30 s.
     pub write_deadline: Duration,
-    /// A stripe is read after so long, or the read fails. Default 20 s.
+    /// Timeout for reading a stripe. Default 20 s.
     pub read_deadline: Duration,
-    /// A read that lasts sees every so often whether its object is still the same: then it holds back nothing that was deleted
-    /// before. Default one minute.
+    /// Interval at which a long read renews its read ticket while its version is current, so that it does not delay the collection of other deleted data. Default one minute.
     pub read_renewal_interval: Duration,
-    /// An object that was replaced or deleted while it was read can be read on for so long. Default 6 h.
+    /// How long a read may continue after its object was replaced or deleted. Default 6 h.
     pub replaced_read_max: Duration,
-    /// How long a day of lifecycle rules is: shorter than a day only to try rules. The same on all gateways.
+    /// Length of a day in lifecycle rules. Shorten it only to test rules. Must be the same on all gateways.
     pub lifecycle_day: Duration,
-    /// What is encrypted though nobody asked for it (nothing, by default), and where clients' keys are taken. The same on all gateways.
+    /// What is encrypted without the client requesting it (by default nothing), and where client-supplied keys are accepted. Must be the same on all gateways.
     pub encryption: EncryptionRules,
-    /// A request waits so long for memory before it is refused. Default 15 s: longer than a peer of the fabric that has fallen silent
-    /// can hold it.
+    /// How long a request waits for memory before it is rejected. Default 15 s, which is longer than an unresponsive fabric peer can hold memory.
     pub memory_timeout: Duration,
-    /// Where events can be sent. Nowhere by default.
+    /// Event notification targets. None by default.
     pub events: EventsConfig,
-    /// What wraps the keys of objects. By default only keys that clients send along.
+    /// The keys and key services that wrap object keys. By default, only client-supplied keys are available.
     pub keys: KeysConfig,
-    /// Times of the fabric.
+    /// Timeouts of the fabric.
     pub tunables: Tunables,
 }
 
 impl GatewayConfig {
-    /// With defaults for everything that has one.
+    /// Creates a configuration with all defaults.
     pub fn new(
         cluster: ClusterId,
         cluster_key: ClusterKey,
@@ -138,50 +132,46 @@ impl GatewayConfig {
     }
 }
 
-/// Why a gateway does not start.
+/// Why a gateway failed to start.
 #[derive(Debug, Error)]
 pub enum StartError {
-    /// The configuration makes no sense.
+    /// The configuration is invalid.
     #[error("{0}")]
     Config(&'static str),
-    /// The transport that was named cannot be had here.
+    /// The configured transport is not available on this machine.
     #[error(transparent)]
     Fabric(#[from] SelectionError),
-    /// No node has the transport that was named.
+    /// No node offers the configured transport.
     #[error(
         "fabric = {requested}: no node listens on this transport (registered: {registered}); use a transport that the nodes offer, or auto"
     )]
     NotOffered {
-        /// What was named.
         requested: Provider,
-        /// What the nodes have registered.
+        /// The transports that the nodes have registered.
         registered: String,
     },
-    /// Registered memory cannot be had.
     #[error("failed to register memory for the fabric: {0}")]
     Memory(#[from] tenfour_rdma::OpenError),
-    /// The threads that hash cannot be started.
     #[error("failed to start the hashing threads: {0}")]
     Threads(std::io::Error),
-    /// Events cannot be sent there.
+    /// The event configuration is invalid.
     #[error(transparent)]
     Events(#[from] EventsConfigError),
-    /// Key services cannot be asked so.
+    /// The key service configuration is invalid.
     #[error(transparent)]
     Keys(#[from] ServiceConfigError),
-    /// No metadata.
     #[error("metadata service error: {0}")]
     Metadata(#[from] MetadataError),
 }
 
 impl StartError {
-    /// Whether the same start can succeed later without anyone's help.
+    /// Returns whether a retry can succeed without operator action.
     pub fn is_retryable(&self) -> bool {
         matches!(self, Self::Metadata(error) if error.is_retryable())
     }
 }
 
-/// A running gateway. A clone is the same gateway.
+/// A handle to a running gateway. Clones refer to the same gateway.
 #[derive(Clone)]
 pub struct Gateway {
     pub(crate) shared: Arc<Shared>,
@@ -191,7 +181,7 @@ pub struct Gateway {
 }
 
 impl Gateway {
-    /// Takes a lease, registers memory, and connects to the nodes; those that are missing are connected to when they come.
+    /// Registers memory, acquires a lease and connects to the nodes. Nodes that are unreachable are connected when they appear.
     pub fn start(config: GatewayConfig) -> BoxFuture<'static, Result<Self, StartError>> {
         Box::pin(Self::start_inner(config))
     }
@@ -211,7 +201,7 @@ impl Gateway {
         let domain = open_domain(&config)?;
         let counters = Arc::<Counters>::default();
         let etags = EtagFactory::start(config.etag, counters.clone()).map_err(StartError::Threads)?;
-        // After all else that can fail: nobody would end it.
+        // Acquire the lease after all other fallible steps, since an early return would leak it.
         let lease = metadata.lease(&config.name).await?;
         let memory = Memory::new(domain.pool().clone(), config.memory_timeout.scaled());
         let nodes = Nodes::start(
@@ -257,70 +247,67 @@ impl Gateway {
         Ok(Self { shared, packer, single_flight, readiness: Arc::default() })
     }
 
-    /// The metadata service.
     pub fn metadata(&self) -> &Metadata {
         &self.shared.metadata
     }
 
-    /// The lease that commands and stripes are numbered under. One that the cluster has ended is replaced meanwhile: reads under it hold
-    /// nothing back any more.
+    /// Returns the lease under which commands and stripes are numbered. If the cluster has ended it, it is replaced in the background, and reads under the old lease no longer pin data.
     pub fn lease(&self) -> Arc<Lease> {
         self.shared.lease()
     }
 
-    /// From now on it says that it is not ready. It goes on serving, until load balancers have turned away.
+    /// Starts reporting not ready, so that load balancers stop sending requests. The gateway keeps serving.
     pub fn start_draining(&self) {
         self.readiness.start_draining();
     }
 
-    /// Whether it is about to end.
+    /// Returns whether the gateway is draining before shutdown.
     pub fn is_draining(&self) -> bool {
         self.readiness.is_draining()
     }
 
-    /// Whether requests can be served now; else why not.
+    /// Returns `Ok` if the gateway can serve requests, or else the reason why not.
     pub async fn readiness(&self) -> Result<(), NotReady> {
         self.readiness.check(&self.shared.metadata, &self.shared.nodes).await
     }
 
-    /// What it did so far.
     pub fn counters(&self) -> &Counters {
         &self.shared.counters
     }
 
-    /// What wraps the keys of objects.
+    /// Returns the manager that wraps and unwraps object keys.
     pub fn keys(&self) -> &KeyManager {
         &self.shared.keys
     }
 
-    /// The nodes that answer now.
+    /// Returns the number of nodes that are currently responsive.
     pub fn connected_nodes(&self) -> usize {
         self.shared.nodes.ready_count()
     }
 
-    /// The registered memory that stripes are encoded in.
+    /// Returns the registered memory pool in which stripes are encoded.
     pub fn pool(&self) -> &Pool {
         self.shared.memory.pool()
     }
 
-    /// Registered memory that nobody holds, bytes.
+    /// Returns the amount of unused registered memory.
     pub fn free_bytes(&self) -> usize {
         self.shared.memory.free_bytes()
     }
 
-    /// Staging slots of nodes that may be written to now.
+    /// Returns the number of free staging slots on all nodes.
     pub fn free_credits(&self) -> usize {
         self.shared.nodes.credits().free_count()
     }
 
-    /// Ends the lease and the connections. To be called when no request is running.
+    /// Ends the lease and closes the connections. Call only when no request is in progress.
     pub fn shutdown(self) -> BoxFuture<'static, ()> {
         Box::pin(self.shutdown_inner())
     }
 
     async fn shutdown_inner(self) {
         let lease = Lease::clone(&self.lease());
-        // Published first: what is decided need not be asked for when the lease is fenced.
+        // Publish the watermark first, so that decided operations need not be looked up when the lease is fenced.
         if let Err(error) = lease.publish().await {
             tracing::debug!(%error, "failed to publish the final watermark");
         }
@@ -331,7 +318,7 @@ impl Gateway {
     }
 }
 
-/// The fabric's end of this gateway. `auto` does without verbs when a device that is there cannot be used.
+/// Opens the gateway's fabric domain. With `auto`, falls back to other transports if a verbs device is present but unusable.
 fn open_domain(config: &GatewayConfig) -> Result<Domain, StartError> {
     let providers = config.fabric.providers()?;
     let mut domain =
@@ -341,7 +328,7 @@ fn open_domain(config: &GatewayConfig) -> Result<Domain, StartError> {
     Ok(Domain::open_with_fallback(domain, optional)?)
 }
 
-/// A transport that was named, and that no node has, is an error now and not a gateway without nodes.
+/// Fails if no node offers the configured transport, rather than starting a gateway that can reach no nodes.
 fn check_fabric_offered(fabric: Fabric, map: &ClusterMap) -> Result<(), StartError> {
     let Fabric::Only(requested) = fabric else { return Ok(()) };
     let offered: BTreeSet<String> = map
@@ -357,7 +344,7 @@ fn check_fabric_offered(fabric: Fabric, map: &ClusterMap) -> Result<(), StartErr
     Err(StartError::NotOffered { requested, registered })
 }
 
-/// A name that no other gateway has, in this process or another.
+/// Generates a unique gateway name.
 fn process_name() -> String {
     let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
     format!("gateway {} pid {} {:016x}", host.trim(), std::process::id(), rand::random::<u64>())

@@ -1,8 +1,6 @@
-//! The gather: verified bytes of one stripe, from as few nodes as will do.
+//! The read gather: fetches verified bytes of one stripe from as few nodes as possible.
 //!
-//! Nodes write whole CRC blocks into memory that was granted for exactly that; nothing is looked at before the grant is sealed, and
-//! nothing is handed on before its blocks match a table that matches the stripe row's digest. A shard that is missing, bad or overdue is
-//! computed from ten others, and of those only the blocks that it takes are fetched.
+//! Nodes write whole CRC blocks into memory granted for that purpose. The data is not inspected until the grant is sealed, and not returned until its blocks match a block table that matches the stripe row's digest. A missing, damaged or overdue shard is reconstructed from ten others, of which only the required blocks are fetched.
 
 mod holders;
 mod plan;
@@ -31,7 +29,7 @@ use tenfour_types::shard_service::{ShardError, ShardRef, ShardTable};
 use tenfour_types::{Epoch, ShardIndex, StripeRow, TargetId};
 use tokio::time::{Instant, sleep_until};
 
-/// Why a stripe cannot be read now.
+/// Why a stripe cannot currently be read.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum GatherError {
     #[error("{0}")]
@@ -46,7 +44,7 @@ impl From<Exhausted> for GatherError {
     }
 }
 
-/// Bytes of a stripe on their way. The nodes go on writing whether this is polled or not.
+/// An in-progress read of a stripe range. Nodes keep writing into its buffers even while it is not polled.
 pub(crate) struct Gather {
     shared: Arc<Shared>,
     map: Arc<ClusterMap>,
@@ -54,14 +52,14 @@ pub(crate) struct Gather {
     row: Arc<StripeRow>,
     shards: [ShardState; TOTAL_SHARDS],
     failed_holders: Vec<FailedHolder>,
-    /// Parity shards that are not computed from: one of them may have been wrong when it was stored.
+    /// Parity shards excluded from reconstruction, because one of them may have been corrupt when it was stored.
     excluded_parity: Vec<ShardIndex>,
     needs: Vec<ShardRange>,
     fetched: Vec<FetchedBlocks>,
     fetches: Vec<Fetch>,
     inbox: Arc<Inbox<FetchResponse>>,
     retry: RetryState,
-    /// Begins with the first wait: what was fetched ahead lies here for as long as its reader takes.
+    /// Set at the first wait, because a prefetched gather may sit idle for as long as its reader takes.
     deadline: Option<Instant>,
 }
 
@@ -72,13 +70,13 @@ struct FetchedBlocks {
     bytes: Frozen,
 }
 
-/// What came of asking for shards.
+/// The result of sending a batch of fetch requests.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum FetchStatus {
     AllSent,
-    /// Some could not be asked for: others have to be.
+    /// Some requests could not be sent, so other shards must be fetched.
     SomeFailed,
-    /// Nothing was asked.
+    /// No memory was available, and nothing was sent.
     NoMemory,
 }
 
@@ -86,22 +84,21 @@ struct Fetch {
     index: ShardIndex,
     target: TargetId,
     range: Range<usize>,
-    /// Of the map by which it was asked for.
+    /// Epoch of the map used for this request.
     epoch: Epoch,
     since: Instant,
     completed: bool,
 }
 
 impl Fetch {
-    /// Whether it is on its way. The same blocks may have been asked of another holder before, which had none.
+    /// Returns whether this fetch is outstanding. An earlier, completed fetch may have requested the same blocks from another holder.
     fn is_in_flight(&self, shard: &ShardState) -> bool {
         !self.completed && shard.in_flight.as_ref() == Some(&self.range)
     }
 }
 
 impl Gather {
-    /// Begins to fetch a range of a stripe's object bytes. With `wait`, memory and shards are waited for, and the caller holds no
-    /// memory; without, there is no gather when they cannot be had now.
+    /// Starts fetching a range of a stripe's data. With `wait`, waits for memory and for enough shards, and the caller must hold no pool memory. Without it, returns `None` if either is unavailable.
     pub(crate) async fn start(
         shared: &Arc<Shared>,
         row: &Arc<StripeRow>,
@@ -135,7 +132,7 @@ impl Gather {
         Ok(has_memory.then_some(gather))
     }
 
-    /// What carries the shards that are asked first for a range of a stripe.
+    /// Returns the transports of the shards that would be fetched first for a range of a stripe.
     pub(crate) fn transports_of(shared: &Shared, row: &StripeRow, range: Range<usize>) -> Transports {
         let map = shared.metadata.map();
         let Some(geometry) = StripeGeometry::new(row.data_bytes as usize) else {
@@ -148,7 +145,7 @@ impl Gather {
         links.map(|link| link.provider()).collect()
     }
 
-    /// Waits for the bytes, in order. May be dropped and called again.
+    /// Waits for the data, and returns it in order. Cancel safe.
     pub(crate) async fn finish(&mut self) -> Result<Vec<Bytes>, GatherError> {
         loop {
             self.wait_for_enough().await?;
@@ -158,7 +155,7 @@ impl Gather {
         }
     }
 
-    /// Waits until everything needed is here or can be computed.
+    /// Waits until all needed blocks have arrived or can be reconstructed.
     async fn wait_for_enough(&mut self) -> Result<(), GatherError> {
         let deadline = self.deadline();
         while !plan::is_enough(&self.needs, &self.shards) {
@@ -206,7 +203,7 @@ impl Gather {
         *self.deadline.get_or_insert_with(|| Instant::now() + self.shared.read_deadline)
     }
 
-    /// What is to be asked for now; `None` when fewer than ten shards can be had.
+    /// Returns the fetches to send now, or `None` if fewer than ten shards are available.
     fn next_fetches(&self) -> Option<Vec<(ShardIndex, Range<usize>)>> {
         match plan::next(&self.needs, &self.shards) {
             FetchPlan::Fetch(fetches) => Some(fetches),
@@ -214,7 +211,7 @@ impl Gather {
         }
     }
 
-    /// The same, and when it is impossible: by the newest map and connections, for as long as there is hope.
+    /// Like `next_fetches`, but retries with the latest map and connections for as long as enough shards may become available.
     async fn plan_fetches_with_retry(&mut self) -> Result<Vec<(ShardIndex, Range<usize>)>, GatherError> {
         loop {
             if let Some(fetches) = self.next_fetches() {
@@ -237,7 +234,7 @@ impl Gather {
         }
     }
 
-    /// Lets go of everything and waits for all the memory that is needed, so that nobody waits while holding some.
+    /// Releases all buffers, and then waits for all the required memory at once, so that no gather waits while holding memory.
     async fn restart_fetches(&mut self) -> Result<(), GatherError> {
         self.fetched.clear();
         self.fetches.clear();
@@ -292,7 +289,7 @@ impl Gather {
         self.fetches.push(Fetch { index, target, range: range.clone(), epoch, since, completed });
         let epoch_and_level = (epoch, self.shared.metadata.level());
         let sent = link.fetch(self.shard_at(index, target), epoch_and_level, range, buffer, &self.inbox, tag);
-        // Where nothing was asked no answer comes.
+        // A request that was not sent gets no response, so remove its entry.
         sent.inspect_err(|_| self.fetches.truncate(tag))
     }
 
@@ -300,13 +297,13 @@ impl Gather {
         ShardRef { stripe: self.row.id, index, target, digest: self.row.digests[index.get()] }
     }
 
-    /// Whether a fetch is still out and not given up as late.
+    /// Returns whether a fetch is outstanding and its shard is neither late nor failed.
     fn is_awaited(&self, fetch: &Fetch) -> bool {
         let shard = &self.shards[fetch.index.get()];
         fetch.is_in_flight(shard) && !shard.late && !shard.failed
     }
 
-    /// Shards whose answer is overdue are computed from others.
+    /// Marks overdue shards as late, so that they are reconstructed from others.
     fn mark_late_shards(&mut self) {
         let timeout = self.shared.nodes.fetch_hedge_delay();
         for (tag, fetch) in self.fetches.iter().enumerate() {
@@ -365,7 +362,7 @@ impl Gather {
         }
     }
 
-    /// Takes the bytes away from the node, and verifies them.
+    /// Revokes the node's access to the buffer, and verifies its contents.
     async fn verify(
         &self,
         index: ShardIndex,
@@ -383,7 +380,7 @@ impl Gather {
         if is_good { Ok(bytes) } else { Err(NodeError::Rejected(ShardError::Damaged)) }
     }
 
-    /// The bytes wanted, of pieces and of what was computed from them.
+    /// Assembles the requested bytes from the fetched and reconstructed blocks.
     fn assemble(&mut self, rebuilt: &[RebuiltBlocks]) -> Result<Vec<Bytes>, GatherError> {
         let mut parts = Vec::with_capacity(self.needs.len());
         for need in &self.needs {

@@ -1,7 +1,6 @@
-//! **The protocol of a GET**, step by step. It changes nothing, so a crash leaves nothing.
+//! **The GET protocol**, step by step. A GET changes no state, so a crash leaves nothing behind.
 //!
-//! Invariant: what is yielded is one version, byte for byte, verified against the digests that its commit brought (of a part
-//! of a lost shard: the ten are verified that it is computed from); or the stream ends with an error.
+//! Invariant: the stream yields exactly the bytes of one version, verified against the digests committed with it, or ends with an error. When only part of a lost shard is reconstructed, its ten inputs are verified instead.
 
 mod buffer;
 mod encrypted;
@@ -35,12 +34,11 @@ use tenfour_types::{Body, Extent, ObjectKey, VersionRef};
 use tokio::time::Instant;
 use version::ObjectVersion;
 
-/// Bytes that are copied for a client at once: when too much of the pool is on its way to clients, or no more are left. Who has lost what it had
-/// gathered goes on with as many, and then with twice as many each time.
+/// Bytes copied for a client at a time, when too much of the pool is lent to clients or only this much is left. Also the initial step size of a reader whose buffered data was evicted; that size doubles with each step.
 const COPY_CHUNK_BYTES: usize = 64 << 10;
 
 impl Gateway {
-    /// Opens an object to read it.
+    /// Opens the current version of an object for reading.
     pub async fn get(
         &self,
         authoriser: &dyn Authorise,
@@ -50,7 +48,7 @@ impl Gateway {
         self.get_version(authoriser, key, None, requested).await
     }
 
-    /// The same, of one of its versions; `None` for the current one.
+    /// Opens a version of an object for reading; `None` selects the current one.
     pub async fn get_version(
         &self,
         authoriser: &dyn Authorise,
@@ -58,9 +56,7 @@ impl Gateway {
         version: Option<VersionRef>,
         requested: ReadRange,
     ) -> Result<OpenObject<ObjectReader>, ReadError> {
-        // 1. The manifest and where its bytes are: one linearizable read at the leader of the key's group, authorised by a
-        //    version of buckets and users that is not older than the answer. What was found stays readable while the ticket lives,
-        //    also when the object is replaced meanwhile.
+        // 1. Look up the manifest and its stripe rows with one linearizable read at the leader of the key's group. Authorise against a bucket and user configuration at least as new as the response. The version stays readable while the ticket is held, even if the object is replaced.
         let queried_versions = AtomicBool::new(false);
         let build_query = |bucket: &OpenBucket| {
             let group = self.metadata().group_of(bucket.id, key);
@@ -78,13 +74,13 @@ impl Gateway {
         let (authorised, response, ticket) = loop {
             let lookup = self.counters().lookup.measure(self.query_at(authoriser, build_query));
             let found = trace::timed("look up", lookup).await?;
-            // It may be told with the answer that the bucket has versions: then it is not known which one that was.
+            // The response may reveal that the bucket is versioned. The query did not return a version id in that case, so repeat it.
             if found.0.bucket.has_versions() == queried_versions.load(Ordering::Relaxed) {
                 break found;
             }
         };
         let has_versions = authorised.bucket.has_versions();
-        // A bucket without versions has the null version alone.
+        // An unversioned bucket has only the null version.
         let view = view_of(response)?.filter(|_| has_versions || !matches!(version, Some(VersionRef::Id(_))));
         let missing = if version.is_some() { ReadError::NoSuchVersion } else { ReadError::NoSuchKey };
         let view = view.ok_or(missing)?;
@@ -94,12 +90,12 @@ impl Gateway {
             return Err(ReadError::Marker { id, modified_ms, has_version_id });
         }
 
-        // 2. The range, now that the size is known.
+        // 2. Resolve the range, now that the size is known.
         let range @ (first, end) = resolve_range(requested, &view)?;
 
-        // 3. The bytes come when they are asked for: stripe by stripe, the next one while the one before goes out.
+        // 3. Fetch data on demand, stripe by stripe, prefetching the next while the current one is sent.
         let ObjectView { mut manifest, parts, segments, attributes } = view;
-        // A read of one part keeps the reference to it, by which its checksum is found.
+        // A part read keeps the part reference, which is needed to find its checksum.
         if !matches!((requested, &manifest.body), (ReadRange::Part(_), Body::Parts { .. })) {
             manifest.body = Body::Extents(Vec::new());
         }
@@ -120,7 +116,7 @@ impl Gateway {
             version_pin: VersionPin::new(ticket),
         };
         count(&self.counters().gets);
-        // What is in the cache is there at once: its key is the stripe that the manifest names now.
+        // Cached data is available at once. It cannot be stale, because the cache is keyed by the stripe that the manifest names.
         let transports = body.open();
         let version_id = has_versions.then_some(id);
         Ok(OpenObject {
@@ -146,29 +142,28 @@ fn unexpected() -> ReadError {
     ReadError::Metadata("unexpected response type from the metadata service".to_owned())
 }
 
-/// The bytes of an object on their way out. Holds at most two stripes in memory, more than one only when there is plenty, and none that others
-/// need while its client pauses.
+/// Streams an object's data to a client. Holds at most two stripes in memory, and more than one only if memory is plentiful. While the client pauses, other requests can reclaim that memory.
 pub struct ObjectReader {
     gateway: Gateway,
     object: ObjectVersion,
-    /// Where the bytes from `position` on are, as far as it is known.
+    /// The known locations of the data from `position` on.
     segments: VecDeque<Segment>,
-    /// The first byte that was not handed out.
+    /// Offset of the first byte not yet delivered.
     delivered: u64,
-    /// The first byte that nothing was begun for.
+    /// Offset of the first byte whose fetch has not started.
     position: u64,
     end: u64,
     key_state: KeyState,
-    /// Whether it is short enough for the cache.
+    /// Whether the read is small enough to be cached.
     is_cacheable: bool,
-    /// Bytes that are gathered at a time, at most.
+    /// Maximum number of bytes gathered in one step.
     max_step_bytes: usize,
-    /// Up to here, what is handed out is copied.
+    /// Data up to this offset is copied rather than lent to the client.
     copied_until: u64,
     buffered: ReadBuffer,
-    /// When the client came to what is ready now.
+    /// When the currently buffered data became ready for the client.
     ready_at: Instant,
-    /// The stock, while the client takes what it was given.
+    /// The read buffer, parked where it can be evicted while the client consumes delivered data.
     parked: Option<Pooled<ReadBuffer>>,
     version_pin: VersionPin,
 }
@@ -204,8 +199,7 @@ impl Sink for ObjectReader {
 }
 
 impl ObjectReader {
-    /// Takes the stock up again. Where others needed its memory, it is gathered again, in steps that grow for as long as the client takes them in
-    /// time: who is slow and does not pause would lose most of a stripe each time.
+    /// Takes back the parked buffer. If it was evicted, the data is gathered again in small steps that grow while the client keeps up; otherwise a steadily slow client would lose most of a stripe on every eviction.
     fn resume(&mut self) {
         if let Some(pooled) = self.parked.take() {
             match pooled.take() {
@@ -214,17 +208,17 @@ impl ObjectReader {
             }
         }
         if self.max_step_bytes < STRIPE_DATA_BYTES_MAX {
-            // What is small may have been stored again elsewhere since: a renewed ticket holds the new place alone.
+            // Small objects may have been repacked since the lookup, and a renewed ticket pins only the new location.
             self.segments.clear();
         }
     }
 
-    /// The first of these bytes, or all. Whoever gets them may take long.
+    /// Delivers `bytes`, or a copied prefix of them. The client may hold the result for a long time.
     fn deliver(&mut self, mut bytes: Bytes) -> Bytes {
         let ready = &mut self.buffered.ready;
         let is_last = self.position == self.end && self.buffered.prefetch.is_none();
         if is_last && self.end - self.delivered <= COPY_CHUNK_BYTES as u64 && !ready.is_empty() {
-            // Little in many pieces: to copy it costs less than each of them on its way.
+            // For a small remainder, one copy is cheaper than sending many fragments.
             ready.push_front(bytes);
             bytes = ready.make_contiguous().concat().into();
             ready.clear();
@@ -243,8 +237,7 @@ impl ObjectReader {
         out
     }
 
-    /// The first bytes of these packages. They are the client's alone, and count as what is lent to it: where that is too much, it gets one
-    /// package at a time.
+    /// Decrypts the first few packages. The plaintext counts as memory lent to the client; if too much is lent already, decrypts only one package.
     fn decrypt(&mut self, mut packages: EncryptedPackages) -> Result<Bytes, ReadError> {
         let shared = self.gateway.shared.clone();
         let batch_size = if shared.memory.can_lend(DECRYPT_BATCH_PACKAGES * PLAIN_BYTES) {
@@ -265,7 +258,7 @@ impl ObjectReader {
         Ok(shared.memory.lend(&plaintext).unwrap_or(plaintext))
     }
 
-    /// So many bytes more leave. What is left is there when the client comes back, unless others need the memory.
+    /// Records `bytes` as delivered, and parks the remaining buffered data, which other requests may evict.
     fn consume(&mut self, bytes: usize) {
         self.delivered += bytes as u64;
         self.version_pin.start_renewal(&self.gateway, &self.object, self.delivered < self.end);
@@ -275,7 +268,7 @@ impl ObjectReader {
         }
     }
 
-    /// Takes the first stripe's bytes out of the cache. Else what carries its shards; the others are asked in the same way.
+    /// Takes the first stripe's data from the cache if possible. Otherwise returns the transports for its shards, which are representative of later stripes.
     fn open(&mut self) -> Transports {
         let is_first = |segment: &&Segment| {
             (segment.object_offset..segment.object_offset + u64::from(segment.extent.bytes))
@@ -291,7 +284,7 @@ impl ObjectReader {
         }
     }
 
-    /// Makes the bytes of the segment at `position` ready, if the cache has them.
+    /// Buffers the segment's data at `position` from the cache. Returns false on a miss.
     fn take_cached(&mut self, segment: &Segment) -> bool {
         let step = self.next_step(segment);
         let Some((extent, requested)) = self.cache_ranges(segment, &step) else { return false };
@@ -301,7 +294,7 @@ impl ObjectReader {
         true
     }
 
-    /// The segment, and what is wanted of it, as the cache knows them: as they lie in the stripe. `None` when it is not to know them.
+    /// Returns the cache keys of the whole segment and of the requested part, as ranges of the stripe. Returns `None` if the read is not cacheable.
     fn cache_ranges(
         &self,
         segment: &Segment,
@@ -317,7 +310,7 @@ impl ObjectReader {
         })
     }
 
-    /// What is to be read next, of a segment that holds `position`.
+    /// Plans the next read within `segment`, which must contain `position`.
     fn next_step(&self, segment: &Segment) -> ReadStep {
         let (extent, within) = (segment.extent, self.position - segment.object_offset);
         let end = (u64::from(extent.bytes)).min(within + self.end - self.position);
@@ -338,12 +331,12 @@ impl ObjectReader {
         }
     }
 
-    /// Makes the next stripe's bytes ready, and begins the one after; false at the end. May be dropped and called again.
+    /// Buffers the next stripe's data, and starts prefetching the one after it. Returns false at the end of the range. Cancel safe.
     async fn advance(&mut self) -> Result<bool, ReadError> {
         if self.buffered.prefetch.is_none() && !self.start_fetch(true).await? {
             return Ok(false);
         }
-        // Else they were in the cache.
+        // There is no prefetch if the data came from the cache.
         if let Some(prefetch) = self.buffered.prefetch.as_mut() {
             let gathering = self.gateway.shared.counters.gather.measure(prefetch.gather.finish());
             let gathered = trace::timed("read stripe", gathering).await;
@@ -363,14 +356,13 @@ impl ObjectReader {
             && self.gateway.shared.memory.has_headroom()
             && let Err(error) = self.start_fetch(false).await
         {
-            // What is here goes out all the same. The rest is tried again when it is wanted.
+            // The buffered data can still be delivered. The failed fetch is retried when its data is needed.
             tracing::debug!(%error, "read-ahead of a stripe failed");
         }
         Ok(true)
     }
 
-    /// Takes the bytes of the stripe at `position` out of the cache, or begins to gather them; false when there are none, or no memory
-    /// and no wait.
+    /// Takes the data at `position` from the cache, or starts gathering it. Returns false at the end of the range, or if `wait` is false and the gather cannot start now.
     async fn start_fetch(&mut self, wait: bool) -> Result<bool, ReadError> {
         if self.position >= self.end {
             return Ok(false);
@@ -393,7 +385,7 @@ impl ObjectReader {
         }
     }
 
-    /// Where the byte at `position` is; asks metadata for more when it is not known.
+    /// Returns the segment that contains `position`, querying the metadata service for more segments if needed.
     async fn segment(&mut self) -> Result<Segment, ReadError> {
         for _ in 0..2 {
             while let Some(first) = self.segments.front() {

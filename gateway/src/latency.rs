@@ -1,16 +1,14 @@
-//! How long answers usually take, and so when one is late.
+//! Tracks response latencies to derive the hedge delay.
 //!
-//! A histogram with four buckets an octave, whose old entries fade. The delay after which a request is hedged is half as long
-//! again as what 99 of 100 answers needed, within bounds: long enough that a busy cluster does not double its own load, short enough that a dead
-//! node is a pause and not an outage.
+//! Samples go into a decaying histogram with four buckets per octave. The hedge delay is 1.5 times the p99, within bounds: long enough that a busy cluster does not double its own load, and short enough that a dead node causes only a brief pause.
 
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
 
 const BUCKETS: usize = 96;
-/// Entries after which all buckets are halved.
+/// Number of samples after which all buckets are halved.
 const DECAY_EVERY: u32 = 1024;
-/// The delay is recomputed after so many entries.
+/// Number of samples after which the delay is recomputed.
 const COMPUTE_EVERY: u32 = 32;
 
 pub(crate) struct LatencyTracker {
@@ -32,7 +30,7 @@ impl LatencyTracker {
         }
     }
 
-    /// An answer took so long.
+    /// Records one response time.
     pub(crate) fn record(&self, elapsed: Duration) {
         if let Some(bucket) = self.buckets.get(bucket_of(elapsed)) {
             bucket.fetch_add(1, Ordering::Relaxed);
@@ -49,7 +47,7 @@ impl LatencyTracker {
         }
     }
 
-    /// An answer that takes longer is late.
+    /// Returns the delay after which a request is hedged.
     pub(crate) fn hedge_delay(&self) -> Duration {
         Duration::from_micros(self.delay_micros.load(Ordering::Relaxed))
     }
@@ -72,7 +70,7 @@ impl LatencyTracker {
     }
 }
 
-/// Four buckets an octave of microseconds.
+/// Returns the bucket for a latency, with four buckets per octave of microseconds.
 fn bucket_of(elapsed: Duration) -> usize {
     let micros = (elapsed.as_micros() as u64).max(4);
     let octave = micros.ilog2();
@@ -80,7 +78,7 @@ fn bucket_of(elapsed: Duration) -> usize {
     ((octave - 2) as usize * 4 + quarter as usize).min(BUCKETS - 1)
 }
 
-/// The least time above a bucket.
+/// Returns a bucket's exclusive upper bound.
 fn bucket_upper_bound(bucket: usize) -> Duration {
     let (octave, quarter) = (bucket / 4, bucket as u64 % 4);
     Duration::from_micros((5 + quarter) << octave)

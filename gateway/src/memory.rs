@@ -1,14 +1,10 @@
-//! Registered memory for requests, so that none of them waits for ever and none is served twice before another once.
+//! Allocates registered memory to requests, in FIFO order and without deadlock.
 //!
-//! **Nobody waits for memory while holding some**, but whoever is at the turnstile, and only one is. So whoever holds memory will
-//! finish and return it, and whoever waits is served in the order of arrival. A request that could go faster with more
-//! memory takes it only when it is there ([`Memory::try_take`]).
+//! **No request waits for memory while holding some**, except the single one at the turnstile. Every holder therefore finishes and releases its memory, and waiters are served in arrival order. A request that would merely be faster with more memory takes it only if it is free ([`Memory::try_take`]).
 //!
-//! Who reads for a client gives back what it has gathered when the client pauses and others need it ([`ReadaheadPool`]); what the client's connection
-//! holds meanwhile is bounded ([`Memory::lend`]).
+//! A reader's buffered data is evicted if its client pauses and others need the memory ([`ReadaheadPool`]). The memory held by client connections is bounded ([`Memory::lend`]).
 //!
-//! The *spares* are set aside at the start, each for one record: a shard that has to be written again, to another target,
-//! is copied into one, at a moment when its request holds a whole stripe.
+//! *Spares* are record-sized buffers reserved at startup. A shard that must be rewritten to another target is copied into one, at a time when its request already holds a whole stripe.
 
 pub(crate) mod buffer_pool;
 pub(crate) mod readahead_pool;
@@ -26,17 +22,16 @@ use tenfour_rdma::{Buffer, Frozen, Pool};
 use tenfour_types::record::RECORD_BYTES_MAX;
 use tokio::time::{sleep, timeout};
 
-/// Spares, at most; and the share of the pool that they may take.
+/// Maximum number of spares. `SPARES_POOL_DIVISOR` also limits them to a fraction of the pool.
 const SPARES_MAX: usize = 12;
 const SPARES_POOL_DIVISOR: usize = 8;
-/// The part of the pool that may be on its way to clients, who may take it when they please.
+/// At most this fraction of the pool may be lent to client connections, which can hold it indefinitely.
 const LENT_POOL_DIVISOR: usize = 4;
-/// Packages that are decrypted for a client at once, when connections do not hold too much already: a shard's, as plain text goes out. Each write
-/// wakes the client, and with a quarter of this a GET takes a fifth more CPU.
+/// Packages decrypted per batch unless too much memory is lent: one shard's worth, as for plaintext. Each write wakes the client, and a quarter of this batch size costs a GET 20% more CPU.
 pub(crate) const DECRYPT_BATCH_PACKAGES: usize = 16;
-/// Who waits for memory looks this often whether a client has taken long.
+/// Interval at which a waiting request tries to reclaim memory from slow clients.
 const RECLAIM_POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// How often a spare is looked for while there is none.
+/// Polling interval while no spare is free.
 const SPARE_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 pub(crate) struct Memory {
@@ -46,20 +41,19 @@ pub(crate) struct Memory {
     readahead: Arc<ReadaheadPool>,
     lent_bytes: Arc<AtomicUsize>,
     spares: Mutex<Spares>,
-    /// Not registered: for one package that is to be encrypted.
+    /// Unregistered buffers, each for one package to be encrypted.
     pub(crate) to_encrypt: BufferPool,
-    /// For [`DECRYPT_BATCH_PACKAGES`] that were decrypted.
+    /// Buffers for [`DECRYPT_BATCH_PACKAGES`] decrypted packages each.
     pub(crate) decrypted: BufferPool,
 }
 
 #[derive(Default)]
 struct Spares {
     free: Vec<Buffer>,
-    /// Given back, but an operation may still read them.
+    /// Released spares that an in-flight operation may still be reading.
     still_in_use: Vec<Frozen>,
 }
 
-/// No memory came in time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("timed out waiting for free memory")]
 pub(crate) struct Exhausted;
@@ -76,7 +70,7 @@ impl Memory {
         Self { pool, turnstile, acquire_timeout, readahead, lent_bytes, spares, to_encrypt, decrypted }
     }
 
-    /// One buffer of each length. The caller holds no other memory.
+    /// Waits for one buffer of each length. The caller must hold no other pool memory.
     pub(crate) async fn take(&self, lengths: &[usize]) -> Result<Vec<Buffer>, Exhausted> {
         if let Some(buffers) = self.try_take(lengths) {
             return Ok(buffers);
@@ -99,7 +93,7 @@ impl Memory {
             match timeout(RECLAIM_POLL_INTERVAL, lease.as_mut()).await {
                 Ok(lease) => return lease.map_err(|_| Exhausted),
                 Err(_) => {
-                    // One at least: there may be enough, and not in one piece.
+                    // Reclaim at least one entry, since the free memory may be sufficient but fragmented.
                     self.readahead.reclaim_oldest();
                     self.reclaim(bytes);
                 }
@@ -107,7 +101,7 @@ impl Memory {
         }
     }
 
-    /// Takes from readers whose clients take long until so much is free, or will be as soon as the nodes are done with it.
+    /// Evicts the buffers of slow readers until `bytes` are free, or will be once nodes have finished writing to them.
     fn reclaim(&self, bytes: usize) {
         let mut free = self.pool.free_bytes();
         while free < bytes
@@ -117,17 +111,17 @@ impl Memory {
         }
     }
 
-    /// Where readers put what they have gathered while their client takes its time.
+    /// Returns the pool in which readers park their buffered data while waiting for their client.
     pub(crate) fn readahead(&self) -> &Arc<ReadaheadPool> {
         &self.readahead
     }
 
-    /// Whether clients' connections hold so little that one of them may have so much more.
+    /// Returns whether `bytes` more can be lent to client connections.
     pub(crate) fn can_lend(&self, bytes: usize) -> bool {
         self.lent_bytes.load(Ordering::Relaxed) + bytes <= self.pool.capacity_bytes() / LENT_POOL_DIVISOR
     }
 
-    /// The same bytes for a client's connection, which holds them for as long as it takes; `None` when connections hold enough already.
+    /// Lends `bytes` to a client connection, and counts them until they are dropped. Returns `None` if that would exceed the limit.
     pub(crate) fn lend(&self, bytes: &Bytes) -> Option<Bytes> {
         let before = self.lent_bytes.fetch_add(bytes.len(), Ordering::Relaxed);
         let lent = LentBytes { bytes: bytes.clone(), lent_bytes: self.lent_bytes.clone() };
@@ -135,34 +129,32 @@ impl Memory {
             .then(|| Bytes::from_owner(lent))
     }
 
-    /// The same, if there is so much now and nobody waits.
+    /// Takes one buffer of each length without waiting. Fails if memory is short or other requests are queued.
     pub(crate) fn try_take(&self, lengths: &[usize]) -> Option<Vec<Buffer>> {
         lengths.iter().map(|length| self.pool.try_lease(*length)).collect()
     }
 
-    /// Whether more than half of it is free, or can be had from readers whose clients pause: who reads ahead then takes it from nobody.
+    /// Returns whether more than half of the pool is free, after reclaiming from paused readers. If so, read-ahead starves no other request.
     pub(crate) fn has_headroom(&self) -> bool {
         let half = self.pool.capacity_bytes() / 2;
         self.reclaim(half + 1);
         self.pool.free_bytes() > half
     }
 
-    /// Whoever holds memory for a client that sends slowly keeps it for so long, even when others wait: less than they do.
+    /// How long a request may hold memory for a slow sender while others wait. Shorter than their timeout.
     pub(crate) fn slow_client_grace(&self) -> Duration {
         self.acquire_timeout / 3
     }
 
-    /// All of it.
     pub(crate) fn pool(&self) -> &Pool {
         &self.pool
     }
 
-    /// What nobody holds, bytes.
     pub(crate) fn free_bytes(&self) -> usize {
         self.pool.free_bytes()
     }
 
-    /// Memory for a copy of one record: of the pool if it has any, else a spare, as soon as there is one.
+    /// Waits for a buffer for a copy of one record: from the pool if possible, otherwise a spare.
     pub(crate) async fn spare(&self, bytes: usize) -> Spare<'_> {
         loop {
             if let Some(buffer) = self.pool.try_lease(bytes) {
@@ -176,7 +168,7 @@ impl Memory {
     }
 }
 
-/// Bytes that a client's connection holds.
+/// Bytes held by a client connection, counted until dropped.
 struct LentBytes {
     bytes: Bytes,
     lent_bytes: Arc<AtomicUsize>,
@@ -194,20 +186,19 @@ impl Drop for LentBytes {
     }
 }
 
-/// Memory for one record, to be written.
+/// A writable buffer for one record.
 pub(crate) struct Spare<'a> {
-    /// Where it goes back to; to the pool otherwise.
+    /// Set if the buffer is a reserved spare; otherwise it returns to the pool.
     owner: Option<&'a Memory>,
     buffer: Option<Buffer>,
 }
 
 impl<'a> Spare<'a> {
-    /// Its bytes.
     pub(crate) fn bytes(&mut self) -> &mut [u8] {
         self.buffer.as_deref_mut().unwrap_or_default()
     }
 
-    /// Shares what was written to its beginning.
+    /// Freezes the buffer, and returns its guard and its first `bytes` bytes.
     pub(crate) fn share(mut self, bytes: usize) -> Option<(SpareGuard<'a>, Frozen)> {
         let whole = self.buffer.take()?.freeze();
         let record = whole.slice(0..bytes);
@@ -224,7 +215,7 @@ impl Drop for Spare<'_> {
     }
 }
 
-/// Memory of a copy that operations read. A spare is one again when this is dropped and the last of them is done.
+/// Holds a frozen copy while operations read it. A spare becomes free once this is dropped and the last operation has finished.
 pub(crate) struct SpareGuard<'a> {
     owner: Option<&'a Memory>,
     buffer: Option<Frozen>,

@@ -1,12 +1,10 @@
-//! Small objects of one metadata group that arrive together share a stripe: 14 writes and 14 flushes for all of them.
+//! Packs small objects of one metadata group that arrive together into a shared stripe, so that they need only 14 writes and 14 flushes in total.
 //!
-//! The stripes of all groups leave at one moment, so that nodes and metadata flush once for all of them as well. [`flights`] says when: nobody waits
-//! when nothing is on its way, and nobody for long. A stripe's worth goes at once.
+//! The stripes of all groups are written as one batch, so that nodes and metadata replicas can flush once for all of them too. [`batch_timer`] decides when: immediately if no batch is in flight, and otherwise after a bounded wait. A full stripe is written immediately.
 //!
-//! Only bytes that are here whole and were verified get into a stripe, so no client waits for another's. Each object is then
-//! committed by a command of its own, which brings the stripe's row along; metadata adds up what of it lives.
+//! Only completely received and verified objects enter a stripe, so no client waits for another's upload. Each object is then committed by its own command, which includes the stripe row; the metadata tracks the stripe's live bytes.
 //!
-//! Invariant: while anybody waits, a task is [`flush_scheduled`](State::flush_scheduled), which takes those who wait along.
+//! Invariant: while any object is pending, a task is scheduled to write it ([`flush_scheduled`](State::flush_scheduled)).
 
 mod batch_timer;
 mod layout;
@@ -34,44 +32,44 @@ use tenfour_types::{Extent, MetaGroupId, StripeId, StripeRow};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::{Instant, sleep_until, timeout};
 
-/// Objects and parts of up to so many bytes share stripes.
+/// Objects and parts up to this size share stripes.
 pub(crate) const SMALL_BYTES_MAX: usize = 256 << 10;
-/// Most objects of one stripe.
+/// Maximum number of objects per stripe.
 const STRIPE_OBJECTS_MAX: usize = 128;
-/// Memory for their bytes, from the first that is received until they lie in a stripe; each counts [`OBJECT_OVERHEAD_BYTES`] more.
+/// Memory budget for small objects, from their first received byte until they are copied into a stripe. Each is charged [`OBJECT_OVERHEAD_BYTES`] extra.
 const BUFFER_BYTES: usize = 64 << 20;
 const OBJECT_OVERHEAD_BYTES: usize = 1 << 10;
 
-/// The small objects of a gateway that are on their way into a stripe.
+/// Collects a gateway's small objects, and writes them in shared stripes.
 pub(crate) struct Packer {
     shared: Arc<Shared>,
     state: Mutex<State>,
-    /// Those who wait may go earlier than was thought.
+    /// Wakes the flush task when the batch may be due earlier than planned.
     changed: Notify,
     reserve: Arc<Semaphore>,
     buffer_timeout: Duration,
 }
 
-/// The bytes of one object, in memory that is counted.
+/// A small object's bytes, charged to the memory budget.
 pub(crate) struct SmallObject {
     pub(crate) bytes: Vec<u8>,
-    /// By which they are encrypted when it is known where they will lie.
+    /// Encryption key, applied once the object's position in the stripe is known.
     key: Option<DataKey>,
     _permit: OwnedSemaphorePermit,
 }
 
-/// Where an object's bytes are durable, before it is committed.
+/// The location of an object that is durable but not yet committed.
 pub(crate) struct PackedObject {
-    /// Its share in the stripe's name.
+    /// This object's share of the stripe's ticket.
     pub(crate) ticket: StripeTicket,
     pub(crate) row: StripeRow,
     pub(crate) extent: Extent,
     pub(crate) transports: Transports,
-    /// To be held until the object is committed, or will not be.
+    /// Hold until the object is committed or abandoned.
     pub(crate) batch: Arc<Batch>,
 }
 
-/// Stripes that left together. They have landed when nobody holds it any more.
+/// Stripes that are written together. The batch finishes when its last reference is dropped.
 pub(crate) struct Batch {
     packer: Arc<Packer>,
     number: u64,
@@ -83,11 +81,11 @@ pub(crate) struct Batch {
 struct State {
     pending: PendingByGroup,
     timer: BatchTimer,
-    /// A task will take along those who wait.
+    /// Whether a task is scheduled to write the pending objects.
     flush_scheduled: bool,
 }
 
-/// Those who wait, by metadata group.
+/// Pending objects, by metadata group.
 type PendingByGroup = BTreeMap<MetaGroupId, Vec<PendingObject>>;
 
 struct PendingObject {
@@ -96,11 +94,11 @@ struct PendingObject {
     trace: Option<Arc<Trace>>,
 }
 
-/// An object on its way into a stripe.
+/// A handle to an object that is being packed.
 pub(crate) struct PackHandle(oneshot::Receiver<Result<PackedObject, WriteError>>);
 
 impl PackHandle {
-    /// Where it is durable.
+    /// Waits until the object is durable.
     pub(crate) async fn done(self) -> Result<PackedObject, WriteError> {
         let lost = || Err(WriteError::Unavailable("the write of the shared stripe was abandoned".to_owned()));
         self.0.await.unwrap_or_else(|_| lost())
@@ -108,14 +106,14 @@ impl PackHandle {
 }
 
 impl SmallObject {
-    /// What they take in a stripe.
+    /// Size in the stripe, including encryption overhead.
     fn stored_bytes(&self) -> usize {
         if self.key.is_some() { stored_bytes(self.bytes.len()) } else { self.bytes.len() }
     }
 }
 
 impl Packer {
-    /// Who finds no room waits for so long.
+    /// `buffer_timeout` limits the wait for the memory budget.
     pub(crate) fn new(shared: Arc<Shared>, buffer_timeout: Duration) -> Arc<Self> {
         let budget = Arc::new(Semaphore::new(BUFFER_BYTES));
         Arc::new(Self {
@@ -127,8 +125,7 @@ impl Packer {
         })
     }
 
-    /// Memory for an object of so many bytes, which are to be encrypted or not; `None` when it is to have a stripe of its own, as a long one
-    /// has while there is little: what slow clients hold of it here, short ones would wait for.
+    /// Reserves memory for an object. Returns `None` if it should get its own stripe. That includes objects above `SHORT_BYTES_MAX` while memory is scarce, since slow uploads of them would make short objects wait.
     pub(crate) async fn reserve(
         &self,
         bytes: u64,
@@ -150,14 +147,14 @@ impl Packer {
         Ok(reserve.map(|reserve| SmallObject { bytes: vec![0; bytes], key: key.cloned(), _permit: reserve }))
     }
 
-    /// Makes a small object's bytes durable, in a stripe of its metadata group.
+    /// Queues a small object to be written in a stripe of its metadata group.
     pub(crate) fn write(self: &Arc<Self>, group: MetaGroupId, small: SmallObject) -> PackHandle {
         let (waiting, handle) = pending_pair(small);
         self.push(group, vec![waiting]);
         handle
     }
 
-    /// The same of several, all in one stripe.
+    /// Like `write`, for several objects that go into the same stripe.
     pub(crate) fn write_together(
         self: &Arc<Self>,
         group: MetaGroupId,
@@ -185,10 +182,10 @@ impl Packer {
         }
     }
 
-    /// Takes along those who wait, if there are any, unless they wait on; until when.
+    /// Takes the pending objects, if any. If the batch is not due yet, returns its deadline as the error.
     fn try_take_batch(self: &Arc<Self>) -> Result<Option<ReadyBatch>, Instant> {
         let mut state = self.state.lock();
-        // Who has hung up takes no place.
+        // Drop objects whose requests were cancelled.
         state.pending.values_mut().for_each(|load| load.retain(|waiting| !waiting.result_sender.is_closed()));
         let has_pending = objects(&state.pending) > 0;
         if has_pending && let Some(until) = state.wait_until() {
@@ -204,7 +201,7 @@ fn pending_pair(small: SmallObject) -> (PendingObject, PackHandle) {
     (PendingObject { small, result_sender, trace: trace::current() }, PackHandle(response))
 }
 
-/// Those who leave together, none of them left behind: so nobody is passed over.
+/// A batch with all pending objects, so that none can starve.
 type ReadyBatch = (Arc<Batch>, PendingByGroup);
 
 impl State {
@@ -226,15 +223,15 @@ fn objects(pending: &PendingByGroup) -> usize {
     pending.values().map(Vec::len).sum()
 }
 
-/// Whether each shard of a stripe with objects of these lengths has room for the longest: with more company, hardly a GET would ask fewer nodes.
+/// Returns whether a stripe is full: it has the maximum number of objects, or each shard is large enough for the longest. More objects would then barely reduce the number of nodes that a GET reads.
 pub(crate) fn is_full(lengths: impl Iterator<Item = usize> + Clone) -> bool {
     let longest = lengths.clone().max().unwrap_or(0).max(SHORT_BYTES_MAX);
     lengths.clone().sum::<usize>() >= DATA_SHARDS * longest || lengths.count() >= STRIPE_OBJECTS_MAX
 }
 
-/// Waits with those who wait, and leaves with them.
+/// Waits until the batch is due, then writes it.
 async fn flush_when_due(packer: Arc<Packer>) {
-    // Who comes in the same moment goes along.
+    // Let objects that arrive at the same moment join the batch.
     tokio::task::yield_now().await;
     let ready = loop {
         match packer.try_take_batch() {
@@ -265,7 +262,7 @@ async fn write_batch((batch, pending): ReadyBatch) {
 
 impl Batch {
     async fn write(self: &Arc<Self>, group: MetaGroupId, objects: Vec<PendingObject>) {
-        // Who is traced among those who share the stripe is told of its disks.
+        // If any object in the stripe is traced, its trace records the disk writes.
         let trace = objects.iter().find_map(|waiting| waiting.trace.clone());
         let writing = self.packer.shared.counters.pack.measure(write_stripe(self, group, objects));
         trace::scope(trace, writing).await;
@@ -284,7 +281,7 @@ impl Drop for Batch {
     }
 }
 
-/// Writes one stripe, and tells everybody what became of it.
+/// Writes one stripe, and sends each object its result.
 async fn write_stripe(batch: &Arc<Batch>, group: MetaGroupId, objects: Vec<PendingObject>) {
     let shared = &*batch.packer.shared;
     let ticket = shared.lease.load().stripe(group);
@@ -303,7 +300,7 @@ async fn write_stripe(batch: &Arc<Batch>, group: MetaGroupId, objects: Vec<Pendi
                 let extent = Extent { stripe: row.id, offset: range.start as u32, bytes: bytes as u32 };
                 let (ticket, row, batch) = (ticket.share(), row.clone(), batch.clone());
                 let object = PackedObject { ticket, row, extent, transports, batch };
-                // Who has hung up leaves garbage in the stripe.
+                // If the request was cancelled, its bytes become garbage in the stripe.
                 let _ = result_sender.send(Ok(object));
             }
         }
@@ -313,7 +310,7 @@ async fn write_stripe(batch: &Arc<Batch>, group: MetaGroupId, objects: Vec<Pendi
     }
 }
 
-/// The objects in their places, as they are stored.
+/// Copies the objects to their positions in the stripe, encrypting them if required.
 fn fill(
     shared: &Shared,
     memory: Vec<Buffer>,
@@ -351,7 +348,7 @@ async fn make_durable(
     })?;
     failpoints::reached(failpoints::LEASED);
     let builder = fill(shared, memory, (id, &layout), &objects).ok_or_else(too_large)?;
-    // They lie in the stripe: there is room for others.
+    // The objects are now in the stripe, so release their memory budget.
     drop(objects);
     let encoding = shared.counters.encode.measure(builder.encode_yielding(id, &*shared.codec));
     let encoded = encoding.await.map_err(FanoutError::from)?;

@@ -1,12 +1,10 @@
-//! **The protocol of a PUT**, of an object or of a part, step by step; each step says what a crash there leaves behind.
+//! **The PUT protocol** for objects and parts. Each numbered step says what a crash there leaves behind.
 //!
-//! Memory is bounded by three stripes, whatever the object's size: while stripe *n* is written to the nodes, *n* + 1 is encoded
-//! and *n* + 2 received. A request that gets no memory for more goes on with one. Slow clients get shorter stripes when memory is not plenty ([`planner`]).
+//! Memory use is bounded by three stripes, regardless of object size: while stripe *n* is written to the nodes, *n* + 1 is encoded and *n* + 2 received. A request that cannot get more memory proceeds with one stripe. Slow clients get shorter stripes when memory is scarce ([`planner`]).
 //!
-//! What is small goes another way, [`small`]: it shares its stripe with others. What is to be encrypted is so before it lies in a stripe's memory
-//! ([`encrypted`]): parity, nodes and repair see cipher text alone.
+//! Small objects take a separate path, [`small`], and share stripes. Encrypted objects are encrypted before they enter stripe memory ([`encrypted`]), so parity, nodes and repair see only ciphertext.
 //!
-//! Invariant: nothing is acknowledged that has not 14 durable shards a stripe ([`DurableStripe`]) and a commit that was answered.
+//! Invariant: a PUT is acknowledged only after every stripe has 14 durable shards ([`DurableStripe`]) and the commit has succeeded.
 
 mod encrypted;
 mod planner;
@@ -46,12 +44,11 @@ use tenfour_rdma::Buffer;
 use tenfour_types::limits::{PARTS_MAX, PUT_BYTES_MAX};
 use tenfour_types::{Body, CommandId, Extent, Manifest, MetaGroupId, StripeRow};
 
-/// Stripes of one request that are written to the nodes at once.
+/// Maximum number of one request's stripes being written to the nodes concurrently.
 const STRIPES_IN_FLIGHT_MAX: usize = 2;
 
 impl Gateway {
-    /// Stores an object or a part. When this returns, it is durable and visible; when it fails, nothing is, unless the error
-    /// says that the outcome is unknown. Dropping the future leaves only garbage, which is collected.
+    /// Stores an object or a part. On success it is durable and visible; on failure nothing is, unless the error says that the outcome is unknown. Dropping the future leaves only garbage, which is collected.
     pub async fn try_update(
         &self,
         authoriser: &dyn Authorise,
@@ -64,20 +61,17 @@ impl Gateway {
             admitted.map_err(|error| WriteError::LevelTooLow(error.to_string()))?;
         }
 
-        // 0. Who asks may write to this bucket, by buckets and users as this gateway knows them; step 7 is refused when they
-        //    have changed since. A crash here leaves nothing.
+        // 0. Authorise against this gateway's cached configuration. The commit (step 7) is rejected if it was stale. A crash here leaves nothing.
         let authorised = self.authorise(authoriser).await?;
         let group = self.metadata().group_of(authorised.bucket.id, to.key());
 
         let (summary, durable) = self.write_stripes(group, source).await?;
 
-        // 7. Stripe rows and manifest, with the precondition, in one Raft entry: this is the moment at which the PUT happens. A
-        //    crash before it was sent leaves what step 6 left; one afterwards leaves an object that is wholly there or wholly
-        //    absent, and a client that does not know which.
+        // 7. Commit the stripe rows and the manifest, with the precondition, in one Raft entry. The PUT takes effect here. A crash before the commit is sent leaves what step 6 left; after that, the object is either complete or absent, and the client does not know which.
         self.commit_put(authoriser, authorised, &to, summary, durable).await
     }
 
-    /// Steps 1 to 6: makes the bytes durable in stripes of a metadata group, without committing them.
+    /// Steps 1 to 6: writes the data durably to stripes of a metadata group, without committing them.
     pub(crate) async fn write_stripes(
         &self,
         group: MetaGroupId,
@@ -97,19 +91,17 @@ impl Gateway {
         let mut written = WrittenStripes::default();
         let mut planner = StripePlanner::new(source.size(), key.is_some());
         for number in 0.. {
-            // Who sends nothing holds no memory.
+            // Wait for the first bytes before allocating, so that idle uploads hold no buffer.
             while_writing(&mut writing, &mut written, trace::timed("receive", source.ready())).await??;
             planner.shrink_to(source.size());
             let Some(geometry) = planner.next_stripe(&shared.memory) else { break };
-            // 1. A stripe id from the lease, and memory for one stripe. A crash leaves an id that nobody uses: it is below the
-            //    watermark once this lease is fenced.
+            // 1. Take a stripe id from the lease, and memory for one stripe. A crash leaves an unused id, which falls below the watermark once the lease is fenced.
             let ticket = lease.stripe(group);
             let id = ticket.id();
             let memory = memory_for(shared, geometry, &mut writing, &mut written).await?;
             failpoints::reached(failpoints::LEASED);
 
-            // 2. Fill it, straight from the source into registered memory or through the cipher, while earlier stripes are written. A
-            //    crash leaves nothing of this stripe, and shards of earlier ones: garbage, since no manifest names them.
+            // 2. Fill the stripe from the source, directly or through the cipher, while earlier stripes are written. A crash leaves nothing of this stripe; the shards of earlier ones are garbage, since no manifest references them.
             let builder = async {
                 match &key {
                     None => planner.fill(&shared.memory, memory, geometry, source).await,
@@ -127,28 +119,25 @@ impl Gateway {
             let encoding = shared.counters.encode.measure(filled.encode_yielding(id, &*shared.codec));
             let encoded =
                 while_writing(&mut writing, &mut written, encoding).await?.map_err(internal_error)?;
-            // Of what is encrypted, the ETag has seen the bytes already.
+            // For an encrypted object, step 2 already hashed the plaintext for the ETag.
             let submitter = if key.is_none() { etag.add_stripe(&encoded) } else { None };
             failpoints::reached(failpoints::ENCODED);
 
-            // 4. Take a row, whole if there is one, and 14 staging slots or none; write 14 records at once.
-            // 5. Each node revokes the slot, verifies, persists, and only then answers.
-            //    Meanwhile its bytes are hashed for the ETag, in the memory that they are sent from.
-            // 6. Who is absent, fails or is late gets a substitute; the first durable answer is named.
-            //    A crash leaves 0 to 14 shards (or copies of shards), durable or not: garbage.
+            // 4. Choose a placement group, a fully available one if possible, and take all 14 staging slots or none; write the 14 records concurrently.
+            // 5. Each node revokes its slot, verifies and persists the shard, and only then responds. Meanwhile the data is hashed for the ETag, in the memory that it is sent from.
+            // 6. Absent, failed or late targets get substitutes; the row records the first durable copy. A crash leaves 0 to 14 shards (or copies of shards), durable or not, as garbage.
             while writing.len() >= STRIPES_IN_FLIGHT_MAX {
                 written.push(writing.next().await)?;
             }
             writing.push(write(shared, number, ticket, encoded, submitter));
         }
-        // 6, of the last stripes. A crash leaves up to 14 durable shards a stripe: garbage.
+        // Step 6 for the last stripes. A crash leaves up to 14 durable shards per stripe as garbage.
         while !writing.is_empty() {
             written.push(writing.next().await)?;
         }
         drop(writing);
 
-        // The client's word on its bytes (length, checksums, signature) is verified before anything becomes visible. A crash
-        // leaves what step 6 left.
+        // Verify the client's length, checksums and signature before anything becomes visible. A crash leaves what step 6 left.
         let digested = etag.finish().await.map_err(internal_error)?;
         let summary = source.finish(digested).await?;
         failpoints::reached(failpoints::VERIFIED);
@@ -166,7 +155,7 @@ impl Gateway {
         let DurableData { tickets, rows, extents, transports, batch: _batch } = durable;
         let modified_ms = now_ms();
         let bucket = authorised.bucket.id;
-        // Of the bucket by which the command was authorised last.
+        // Taken from the bucket against which the command was last authorised.
         let has_versions = AtomicBool::new(false);
         let command = |bucket: &OpenBucket, id: CommandId| {
             has_versions.store(bucket.has_versions(), Ordering::Relaxed);
@@ -185,7 +174,7 @@ impl Gateway {
     }
 }
 
-/// What can be refused before a byte is read.
+/// Validates the request before any data is read.
 fn check(to: &Destination, bytes: u64) -> Result<(), WriteError> {
     match to {
         _ if bytes > PUT_BYTES_MAX => Err(WriteError::TooLarge),
@@ -196,7 +185,7 @@ fn check(to: &Destination, bytes: u64) -> Result<(), WriteError> {
     }
 }
 
-/// Memory for one more stripe. A request that has stripes in memory never waits for more before those are written.
+/// Acquires memory for one more stripe. A request never blocks on memory while it holds other stripes; it waits for those to be written first.
 async fn memory_for<F>(
     shared: &Shared,
     geometry: StripeGeometry,
@@ -222,7 +211,7 @@ where
     }
 }
 
-/// Does some work while stripes are being written; fails as soon as one of them does.
+/// Runs `work` while driving the stripe writes. Fails as soon as one of them does.
 async fn while_writing<F, W>(
     writing: &mut FuturesUnordered<F>,
     written: &mut WrittenStripes,
@@ -264,7 +253,7 @@ async fn write(
     let writing = shared.counters.fanout.measure(fan_out(shared, encoded, started));
     let stripe = trace::timed("write stripe", writing).await?;
     failpoints::reached(failpoints::DURABLE);
-    // Waited for here, so that a stripe's memory is free when it counts as written.
+    // Wait here, so that a stripe's memory is free by the time it counts as written.
     if let Some(hashing) = hashing
         && !hashing.done().await
     {
@@ -273,7 +262,7 @@ async fn write(
     Ok(WrittenStripe { number, ticket, stripe })
 }
 
-/// The stripes that are written, in the order in which they were.
+/// Written stripes, in order of completion.
 #[derive(Default)]
 struct WrittenStripes {
     stripes: Vec<WrittenStripe>,
@@ -289,7 +278,7 @@ impl WrittenStripes {
         Ok(())
     }
 
-    /// All of it, in the order of the object's bytes. Extents count these, whether they are encrypted or not.
+    /// Sorts the stripes into object order. Extents count plaintext bytes, even for an encrypted object.
     fn into_durable(mut self, is_encrypted: bool) -> DurableData {
         self.stripes.sort_unstable_by_key(|stripe| stripe.number);
         let mut durable = DurableData::default();
@@ -306,12 +295,12 @@ impl WrittenStripes {
     }
 }
 
-/// An object's bytes with 14 durable shards each, and nothing committed.
+/// An object's data with 14 durable shards per stripe, not yet committed.
 #[derive(Default)]
 pub(crate) struct DurableData {
     pub(crate) tickets: Vec<StripeTicket>,
     pub(crate) rows: Vec<StripeRow>,
-    /// Where in them the object is, in its order.
+    /// The object's ranges in the stripes, in object order.
     pub(crate) extents: Vec<Extent>,
     pub(crate) transports: Transports,
     /// Set for a shared stripe; held until the commit, since it paces the next one.
@@ -319,7 +308,7 @@ pub(crate) struct DurableData {
 }
 
 impl DurableData {
-    /// Adds the bytes that follow these.
+    /// Appends the data that follows in the object.
     pub(crate) fn append(&mut self, next: Self) {
         self.tickets.extend(next.tickets);
         self.rows.extend(next.rows);
@@ -329,7 +318,7 @@ impl DurableData {
     }
 }
 
-/// The command that makes the stripes this object or part.
+/// Builds the command that commits the stripes as this object or part.
 fn commit_command(
     to: &Destination,
     bucket: &OpenBucket,
@@ -370,7 +359,7 @@ fn write_error(error: CommitError) -> WriteError {
             IndexRejection::Locked => WriteError::Locked,
             IndexRejection::BucketClosed => AccessError::NoSuchBucket.into(),
             IndexRejection::StaleEpoch { .. } => WriteError::Unavailable(rejection.to_string()),
-            // Its reply is no longer known.
+            // The command's result is no longer remembered.
             IndexRejection::BelowWatermark => WriteError::OutcomeUnknown,
             other => WriteError::Metadata(other.to_string()),
         },

@@ -1,8 +1,6 @@
-//! Quotas of buckets and of users, as a gateway sees to them.
+//! Enforces bucket and user quotas in the gateway.
 //!
-//! Before a byte is read it looks at what is stored, as it was a second ago at most: what does not fit is refused at once. Whether a bucket has room is
-//! decided when the object is committed: each metadata group has a share of the bucket's quota, and refuses what exceeds it. Then shares are moved
-//! to where they are needed, and only when there is too little in all groups together the client is refused.
+//! Before reading the body, the gateway checks a usage sample that is at most a second old, and rejects what cannot fit. A bucket's quota is enforced exactly at commit: each metadata group has a share of it, and rejects commits that exceed that share. The shares are then rebalanced, and the client is rejected only if all groups together have too little left.
 
 use crate::commit::{CommitError, QueryError};
 use crate::gateway::Gateway;
@@ -18,14 +16,13 @@ use tenfour_types::{
 };
 use tokio::time::{Instant, timeout};
 
-/// What is stored is looked at so often while there is room.
+/// Lifetime of a usage sample while the quota has headroom.
 const USAGE_TTL: Duration = Duration::from_secs(1);
-/// And so often at most when there seems to be none: something may have been deleted since.
+/// Minimum interval between samples while the quota appears full; objects may have been deleted since.
 const USAGE_TTL_WHEN_FULL: Duration = Duration::from_millis(50);
-/// A look may last so long.
 const USAGE_QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Whether there is a limit to what is stored in a bucket, or by its owner. One that is not known yet may have one.
+/// Returns whether the bucket or its owner has a storage quota. Conservatively true for an unknown bucket.
 fn is_limited(config: &Config, bucket: Option<&BucketName>) -> bool {
     bucket.and_then(|name| config.buckets.get(name)).is_none_or(|bucket| {
         let bucket_is_limited = config
@@ -45,17 +42,17 @@ fn limits_content(quota: Quota) -> bool {
     quota.bytes.is_some() || quota.objects.is_some()
 }
 
-/// What is about to be stored.
+/// The write being checked.
 struct PendingWrite<'a> {
     authoriser: &'a dyn Authorise,
     to: &'a Destination,
     bucket: &'a OpenBucket,
-    /// A part is of one object, whose number counts when it is completed.
+    /// A part is checked as one object, but counts as one only when its upload is completed.
     needs: Usage,
 }
 
 impl Gateway {
-    /// Refuses an object or a part that exceeds a quota: one that is still there.
+    /// Rejects an object or part that exceeds a quota. Before rejecting, refreshes the configuration in case the quota has changed.
     pub(crate) async fn admit(
         &self,
         authoriser: &dyn Authorise,
@@ -79,7 +76,7 @@ impl Gateway {
         to: &Destination,
         bytes: u64,
     ) -> Result<(), WriteError> {
-        // Before anything is decided: most buckets have none, and to decide takes time.
+        // Fast path: most buckets have no quota, and authorisation is not free.
         if !is_limited(&self.metadata().config(), authoriser.bucket_name()) {
             return Ok(());
         }
@@ -106,7 +103,7 @@ impl Gateway {
             let mut cached = cached.lock().await;
             let has_space =
                 |sample: &UsageSample| fits(quota, sample.measured.plus(sample.admitted), check.needs);
-            // Whoever waited while another one looked goes by what that one saw.
+            // Reuse a sample that another request took while this one waited for the lock.
             let is_fresh = |sample: &UsageSample| {
                 sample.measured_at >= called
                     || (sample.measured_at.elapsed() < USAGE_TTL && has_space(sample))
@@ -116,7 +113,7 @@ impl Gateway {
                     tokio::time::sleep_until(sample.measured_at + USAGE_TTL_WHEN_FULL).await;
                 }
                 let at = Instant::now();
-                // Without an answer, or before all is counted, it is left to the commit.
+                // If the query fails, or usage is still being counted, leave enforcement to the commit.
                 let found = timeout(USAGE_QUERY_TIMEOUT.scaled(), self.fetch_usage(&scope, quota))
                     .await
                     .ok()
@@ -145,11 +142,11 @@ impl Gateway {
         Err(exceeded(check.bucket, &scope, quota, found, extra).into())
     }
 
-    /// What is in use; `None` as long as that is being counted.
+    /// Returns the current usage, or `None` while it is still being counted.
     async fn fetch_usage(&self, scope: &QuotaScope, quota: Quota) -> Result<Option<Usage>, MetadataError> {
         let metadata = self.metadata();
         match scope {
-            // Shares that are not those of this quota are put right, however long that takes: longer than anybody waits for a look.
+            // This also corrects shares that do not match the quota. It runs in its own task, since that can outlast the caller's timeout.
             QuotaScope::Bucket(bucket) => {
                 let (metadata, bucket) = (metadata.clone(), *bucket);
                 let allocation =
@@ -157,7 +154,7 @@ impl Gateway {
                 Ok(match allocation.await {
                     Ok(Ok(QuotaCheck::Available(used) | QuotaCheck::Full(used))) => Some(used),
                     Ok(Err(error)) => return Err(error),
-                    // When it has panicked, that was reported.
+                    // A panic in the task has already been reported.
                     Ok(Ok(QuotaCheck::NotCounted)) | Err(_) => None,
                 })
             }
@@ -171,7 +168,7 @@ impl Gateway {
         }
     }
 
-    /// What goes when it comes.
+    /// Returns the usage that the write frees by replacing an existing object or part.
     async fn replaced_usage(&self, check: &PendingWrite<'_>) -> Result<Usage, QueryError> {
         let (key, part) = match check.to {
             Destination::Object { key, .. } => (key, None),
@@ -218,7 +215,7 @@ impl Gateway {
         Ok(view.parts.first().filter(|part| part.number == number).map_or(0, |part| part.size))
     }
 
-    /// A metadata group has refused a commit, since its share of the bucket's quota has not room for so much more: it gets that from the others.
+    /// Moves `extra` quota to `group` from the other groups, after it rejected a commit for exceeding its share of the bucket's quota.
     pub(crate) async fn rebalance_quota(
         &self,
         bucket: &OpenBucket,
@@ -226,13 +223,13 @@ impl Gateway {
         extra: Usage,
     ) -> Result<(), CommitError> {
         let (scope, quota) = (QuotaScope::Bucket(bucket.id), Quota::from_settings(&bucket.settings));
-        // One after the other: what one gets may do for those who wait.
+        // Serialise rebalancing, since one round may be enough for the other waiters too.
         let cached = self.shared.usage.entry(scope.clone());
         let _guard = cached.lock().await;
         match self.metadata().allocate_quota(bucket.id, quota, Some((group, extra))).await {
             Ok(QuotaCheck::Available(_) | QuotaCheck::NotCounted) => Ok(()),
             Ok(QuotaCheck::Full(used)) => {
-                // It may have been changed meanwhile.
+                // The quota may have changed meanwhile.
                 let quota = Quota::from_settings(&self.metadata().config().settings_of(bucket.id));
                 Err(exceeded(bucket, &scope, quota, used, extra).into())
             }
@@ -242,7 +239,7 @@ impl Gateway {
 }
 
 impl PendingWrite<'_> {
-    /// What it adds to what is stored.
+    /// Returns the usage that the write adds.
     fn added_usage(&self) -> Usage {
         match self.to {
             Destination::Object { .. } => self.needs,
@@ -255,7 +252,7 @@ fn exceeds(quota: Option<u64>, used: u64, extra: u64) -> bool {
     extra > 0 && quota.is_some_and(|quota| used.saturating_add(extra) > quota)
 }
 
-/// Whether there is room for so much more.
+/// Returns whether `extra` fits within the quota.
 fn fits(quota: Quota, used: Usage, extra: Usage) -> bool {
     !exceeds(quota.bytes, used.bytes, extra.bytes) && !exceeds(quota.objects, used.objects, extra.objects)
 }

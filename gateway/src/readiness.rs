@@ -1,6 +1,6 @@
-//! Whether requests should be sent to this gateway: what load balancers ask.
+//! The readiness check for load balancers: whether requests should be sent to this gateway.
 //!
-//! That the process lives is another question: one that cannot reach the metadata service is no better for being started again.
+//! This is separate from liveness, since restarting a gateway that cannot reach the metadata service does not help.
 
 use crate::nodes::{HealthView, Nodes};
 use futures::future::join_all;
@@ -15,31 +15,31 @@ use tenfour_types::{BucketId, MetaGroupId, Scaled};
 use tokio::sync::Mutex;
 use tokio::time::timeout;
 
-/// What was found counts for so long, however many ask.
+/// How long a result is cached.
 const RESULT_TTL: Duration = Duration::from_secs(1);
-/// Each group of the metadata answers within this: long enough to pass over a replica that vanished without a word.
+/// Timeout for each metadata group; long enough to fail over from a replica that vanished silently.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// What is known of it.
+/// The draining flag, and the cached result of the last check.
 #[derive(Default)]
 pub(crate) struct Readiness {
     draining: AtomicBool,
-    /// Held by whoever looks; others wait for what he finds.
+    /// Locked during a probe, so that concurrent checks share its result.
     cached: Mutex<Option<(Instant, Result<(), NotReady>)>>,
 }
 
 impl Readiness {
-    /// From now on the gateway is not ready.
+    /// Marks the gateway as permanently not ready.
     pub(crate) fn start_draining(&self) {
         self.draining.store(true, Ordering::Relaxed);
     }
 
-    /// Whether the gateway is about to end.
+    /// Returns whether the gateway is shutting down.
     pub(crate) fn is_draining(&self) -> bool {
         self.draining.load(Ordering::Relaxed)
     }
 
-    /// Whether requests can be served now; else why not.
+    /// Returns `Ok` if the gateway can serve requests, or else the reason.
     pub(crate) async fn check(&self, metadata: &Metadata, nodes: &Nodes) -> Result<(), NotReady> {
         if self.is_draining() {
             return Err(NotReady::Stopping);
@@ -54,7 +54,7 @@ impl Readiness {
         let result = match probe_metadata(metadata).await {
             Ok(()) => can_read(&metadata.map(), &nodes.view()),
             Err((group, reason)) => {
-                // Addresses are for who reads the log, not for everybody who asks.
+                // The details include addresses, so log them instead of returning them to the caller.
                 if was_ready {
                     tracing::warn!(%group, why = reason.to_string(), "this gateway is not ready: a group of the metadata service is not responding");
                 }
@@ -74,7 +74,7 @@ enum ProbeError {
     Timeout,
 }
 
-/// Else which group does not, and why.
+/// Queries every metadata group. On failure, returns a group that did not respond, and why.
 async fn probe_metadata(metadata: &Metadata) -> Result<(), (MetaGroupId, ProbeError)> {
     let buckets_and_users = async { metadata.refresh_config().await.map(drop) };
     let probe_group = async |group: MetaGroupId| {
@@ -96,7 +96,7 @@ async fn with_timeout(
     }
 }
 
-/// Whether the nodes that are connected hold enough of any placement group to read from it.
+/// Checks that the connected nodes hold enough shards to read from at least one placement group.
 fn can_read(map: &ClusterMap, nodes: &HealthView) -> Result<(), NotReady> {
     if map.groups.is_empty() {
         return Err(NotReady::NoPlacementGroups);

@@ -1,4 +1,4 @@
-//! What the pipelines of a gateway share: the handle of the metadata service and the lease, connections to the nodes, memory, the cache, counters.
+//! State shared by a gateway's pipelines: the metadata client and lease, node connections, memory, the cache and counters.
 
 use crate::cache::Cache;
 use crate::etag::EtagFactory;
@@ -20,10 +20,9 @@ use tenfour_placement::ClusterMap;
 use tenfour_rdma::ClusterKey;
 use tenfour_types::{ClusterId, Epoch, LeaseId, Scaled};
 
-/// A second lease that is lost within this was taken away by somebody.
+/// Losing a second lease within this time suggests that another gateway has the same name.
 const REPEATED_LOSS_WINDOW: Duration = Duration::from_mins(5);
 
-/// What all requests of a gateway have in common.
 pub(crate) struct Shared {
     pub(crate) name: String,
     pub(crate) cluster: ClusterId,
@@ -31,7 +30,7 @@ pub(crate) struct Shared {
     pub(crate) metadata: Metadata,
     pub(crate) lease: ArcSwap<Lease>,
     pub(crate) renewal: LeaseRenewal,
-    /// Held by the request that reads the map because a node knows a newer one.
+    /// Serializes map refreshes that are triggered by a node with a newer map.
     pub(crate) map_refresh_lock: tokio::sync::Mutex<()>,
     pub(crate) nodes: Nodes,
     pub(crate) memory: Memory,
@@ -41,7 +40,7 @@ pub(crate) struct Shared {
     pub(crate) counters: Arc<Counters>,
     pub(crate) events: Arc<EventTargets>,
     pub(crate) keys: Arc<KeyManager>,
-    /// Shards that targets refused because they are full.
+    /// Number of shards rejected by full targets.
     pub(crate) disk_full_rejections: AtomicU64,
     pub(crate) write_deadline: Duration,
     pub(crate) read_deadline: Duration,
@@ -52,7 +51,7 @@ pub(crate) struct Shared {
     pub(crate) usage: UsageCache,
 }
 
-/// How a lease is replaced that the cluster has ended.
+/// State for replacing a lease that the cluster has ended.
 #[derive(Default)]
 pub(crate) struct LeaseRenewal {
     is_running: AtomicBool,
@@ -61,8 +60,7 @@ pub(crate) struct LeaseRenewal {
 }
 
 impl Shared {
-    /// The lease that commands and stripes are numbered under. One that the cluster has ended is replaced meanwhile: reads under it hold
-    /// nothing back any more.
+    /// Returns the lease under which commands and stripes are numbered. If the cluster has ended it, starts a renewal, since it no longer protects reads.
     pub(crate) fn lease(self: &Arc<Self>) -> Arc<Lease> {
         let lease = self.lease.load_full();
         if lease.is_ended() {
@@ -71,12 +69,12 @@ impl Shared {
         lease
     }
 
-    /// Takes another lease in the background, once, when the cluster has ended ours.
+    /// Acquires a new lease in the background, unless `ended` is already being replaced.
     pub(crate) fn renew_lease(self: &Arc<Self>, ended: LeaseId) {
         if self.renewal.is_running.swap(true, Ordering::AcqRel) {
             return;
         }
-        // Commands that were under way tell of it later than the first.
+        // Commands that were in flight may report the old lease after it has been replaced.
         if self.lease.load().id() != ended {
             return self.renewal.is_running.store(false, Ordering::Release);
         }
@@ -91,7 +89,7 @@ impl Shared {
         });
     }
 
-    /// One is lost after a long sleep, or by an operator's word. Who takes one after the other away has the same name.
+    /// A single loss follows a long pause or an operator's command. Repeated losses mean that another gateway has the same name.
     fn log_lost_lease(&self, lease: LeaseId) {
         let name = &self.name;
         let before = self.renewal.lost.lock().replace((lease, Instant::now()));
@@ -107,14 +105,14 @@ impl Shared {
         }
     }
 
-    /// The newest map, when it is newer than the one by which a node refused a request. `None`: metadata does not answer.
+    /// Returns a map newer than `stale_epoch`, with which a node rejected a request. Returns `None` if the metadata service is unavailable.
     pub(crate) async fn newer_map(&self, stale_epoch: Epoch) -> Option<Arc<ClusterMap>> {
         let _guard = self.map_refresh_lock.lock().await;
         let known = self.metadata.map();
         if known.epoch > stale_epoch {
             return Some(known);
         }
-        // A node knows only epochs that are committed, and this read is linearizable: it finds at least the node's.
+        // Nodes know only committed epochs, and this read is linearizable, so it returns at least the node's epoch.
         self.metadata.refresh_map().await.ok().filter(|newest| newest.epoch > stale_epoch)
     }
 }

@@ -1,8 +1,6 @@
-//! A stripe on its way: filled in the order of the object's bytes, encoded in place, addressed to 14 targets, shared.
+//! The stages of a stripe being written: filled with object data, encoded in place, and addressed to 14 targets.
 //!
-//! Each step takes the one before by value, so that no byte can change after it was summed. The only copy of a byte is the one
-//! into the stripe's memory, which is the source's. Every shard has memory of its own, since each is held until its own node has
-//! taken it: a node that hangs holds a fourteenth of the stripes that it hangs on.
+//! Each stage consumes the previous one, so data cannot change after it has been checksummed. Data is copied only once, by the source, into the stripe's memory. Each shard has its own buffer, held until its node has accepted it, so a hung node pins only a fourteenth of each stripe.
 
 mod encoding;
 
@@ -15,28 +13,26 @@ use tenfour_types::limits::{CRC_BLOCK_BYTES, DATA_SHARDS, TOTAL_SHARDS};
 use tenfour_types::record::{ShardHeader, header_bytes};
 use tenfour_types::{Digest, Epoch, ShardIndex, StripeId, TargetId};
 
-/// By so much neighbouring shards' places differ modulo 4 KiB, bytes: the encoder's 14 streams would else evict each other from the
-/// first-level cache.
+/// Offset between adjacent shards modulo 4 KiB. Without it, the encoder's 14 streams would evict each other from the L1 cache.
 const STAGGER_BYTES: usize = 256;
-/// Shorter shards fit the cache anyway, and a record of one page stays in one.
+/// Shorter shards are not staggered: they fit in the cache anyway, and a one-page record stays within one page.
 const STAGGERED_FROM_BYTES: usize = 32 << 10;
 
-/// Bytes are copied so many at a time. For more, glibc has the processor copy them (`rep movsb`), and where it is AMD's, what was just encrypted takes
-/// twice as long as encrypting it.
+/// Size of each copy. For larger ones glibc uses `rep movsb`, which on AMD takes twice as long on freshly encrypted data as encrypting it did.
 const COPY_CHUNK_BYTES: usize = 1 << 10;
 
-/// Where a shard's record begins in its buffer.
+/// Returns the offset of a shard's record in its buffer.
 fn record_start(geometry: StripeGeometry, shard: usize) -> usize {
     if geometry.shard_bytes < STAGGERED_FROM_BYTES { 0 } else { shard * STAGGER_BYTES }
 }
 
-/// The memory that a stripe takes: one buffer for each shard.
+/// Returns the buffer size for each shard of a stripe.
 pub(crate) fn buffer_sizes(geometry: StripeGeometry) -> [usize; TOTAL_SHARDS] {
     let record_bytes = header_bytes(geometry.shard_bytes) + geometry.shard_bytes;
     array::from_fn(|shard| record_start(geometry, shard) + record_bytes)
 }
 
-/// Memory that takes the stripe's bytes.
+/// A stripe that is being filled with data.
 pub(crate) struct StripeBuilder {
     shards: [Buffer; TOTAL_SHARDS],
     geometry: StripeGeometry,
@@ -52,7 +48,7 @@ pub(crate) struct EncodedStripe {
     digests: [Digest; TOTAL_SHARDS],
 }
 
-/// All 14 records as they are sent, each with the header of its first target. Immutable.
+/// All 14 records in wire format, each with the header for its first target. Immutable.
 pub(crate) struct AddressedStripe {
     records: [Option<Frozen>; TOTAL_SHARDS],
     geometry: StripeGeometry,
@@ -61,7 +57,7 @@ pub(crate) struct AddressedStripe {
     pub(crate) digests: [Digest; TOTAL_SHARDS],
 }
 
-/// A stripe cannot be made of its memory: a bug, since that is leased for it.
+/// A stripe could not be built in its buffers. This is a bug, since they are sized for it.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum StripeError {
     #[error(transparent)]
@@ -77,12 +73,12 @@ fn copy(from: &[u8], to: &mut [u8]) {
 }
 
 impl StripeBuilder {
-    /// The buffers are of the lengths that [`buffer_sizes`] says; `None` when they are too few.
+    /// The buffers must have the lengths given by [`buffer_sizes`]. Returns `None` unless there are 14.
     pub(crate) fn new(buffers: Vec<Buffer>, geometry: StripeGeometry) -> Option<Self> {
         Some(Self { shards: buffers.try_into().ok()?, geometry, filled: 0 })
     }
 
-    /// The place of the next bytes: the rest of one data shard. Empty when the stripe is full.
+    /// Returns the unfilled rest of the current data shard; empty if the stripe is full.
     pub(crate) fn space(&mut self) -> &mut [u8] {
         let shard = self.filled / self.geometry.shard_bytes;
         let data = self.geometry.shard_data(shard);
@@ -95,12 +91,12 @@ impl StripeBuilder {
         }
     }
 
-    /// So many bytes were put into the space.
+    /// Marks `bytes` of the slice returned by `space` as filled.
     pub(crate) fn advance(&mut self, bytes: usize) {
         self.filled = (self.filled + bytes).min(self.geometry.data_bytes);
     }
 
-    /// Puts bytes there, behind those before; none beyond the end.
+    /// Appends bytes, ignoring any that do not fit.
     pub(crate) fn put(&mut self, mut bytes: &[u8]) {
         while !bytes.is_empty() {
             let space = self.space();
@@ -112,7 +108,7 @@ impl StripeBuilder {
         }
     }
 
-    /// Puts zeros there, up to a place among the stripe's data.
+    /// Appends zeros up to `offset` in the stripe's data.
     pub(crate) fn skip_to(&mut self, offset: usize) {
         while self.filled < offset {
             let missing = offset - self.filled;
@@ -124,7 +120,7 @@ impl StripeBuilder {
         }
     }
 
-    /// The stripe ends with what has come: the same bytes, where they lie in a shorter one.
+    /// Shrinks the stripe to the data received so far, which is laid out again for the smaller geometry.
     pub(crate) fn truncate(mut self) -> Option<Self> {
         let geometry = StripeGeometry::new(self.filled)?;
         let mut bytes = Vec::with_capacity(self.filled);
@@ -143,13 +139,13 @@ impl StripeBuilder {
     }
 }
 
-/// Where a shard's part of the object lies in its buffer.
+/// Returns the range of object data in a shard's buffer.
 fn object_range(geometry: StripeGeometry, shard: usize) -> Range<usize> {
     let start = record_start(geometry, shard) + header_bytes(geometry.shard_bytes);
     start..start + geometry.shard_data(shard).len()
 }
 
-/// A shard's payload, in its memory.
+/// Returns the payload within a shard's buffer.
 fn payload(geometry: StripeGeometry, shard: usize, buffer: &mut Buffer) -> &mut [u8] {
     let start = record_start(geometry, shard) + header_bytes(geometry.shard_bytes);
     buffer.get_mut(start..start + geometry.shard_bytes).unwrap_or_default()
@@ -160,7 +156,6 @@ impl EncodedStripe {
         self.id
     }
 
-    /// The object's bytes, in order.
     fn object_bytes(&self) -> impl Iterator<Item = &[u8]> {
         self.shards.iter().enumerate().take(DATA_SHARDS).map(|(shard, buffer)| {
             let place = object_range(self.geometry, shard);
@@ -173,8 +168,7 @@ impl EncodedStripe {
         self.sums.iter().take(DATA_SHARDS).flat_map(|sums| sums.iter().copied())
     }
 
-    /// The CRC-64/NVME of what came before and the object's bytes here, from those of the blocks. Only of a block that is padded are
-    /// the bytes looked at.
+    /// Extends the CRC-64/NVME `before` over this stripe's object data, using the block checksums. Only padded blocks are read again.
     pub(crate) fn object_crc64(&self, before: u64) -> u64 {
         self.object_bytes().zip(self.sums.iter()).fold(before, |whole, (bytes, sums)| {
             let is_padded = bytes.len() < self.geometry.shard_bytes;
@@ -187,7 +181,7 @@ impl EncodedStripe {
         })
     }
 
-    /// Writes the headers, for these targets by this epoch of the map.
+    /// Writes the shard headers for these targets and this map epoch.
     pub(crate) fn address(
         self,
         targets: &[TargetId; TOTAL_SHARDS],
@@ -219,17 +213,17 @@ impl AddressedStripe {
         self.geometry.data_bytes as u32
     }
 
-    /// What is sent of a shard, bytes.
+    /// Returns the size of each shard's record.
     pub(crate) fn record_bytes(&self) -> usize {
         header_bytes(self.geometry.shard_bytes) + self.geometry.shard_bytes
     }
 
-    /// What is sent of a shard: header, block table and payload.
+    /// Returns a shard's record: header, block table and payload.
     pub(crate) fn record(&self, index: ShardIndex) -> Option<Frozen> {
         self.records.get(index.get())?.clone()
     }
 
-    /// The object's bytes, in order, for who reads them later.
+    /// Returns shared handles to the object data, in order.
     pub(crate) fn object_chunks(&self) -> impl Iterator<Item = Frozen> {
         let header_bytes = header_bytes(self.geometry.shard_bytes);
         self.records.iter().enumerate().take(DATA_SHARDS).filter_map(move |(shard, record)| {
@@ -238,7 +232,7 @@ impl AddressedStripe {
         })
     }
 
-    /// Writes the same record to `place`, for another target or by another epoch; its length, or `None` when it does not fit.
+    /// Copies a record to `buffer`, with a header for another target or epoch. Returns its length, or `None` if it does not fit.
     pub(crate) fn copy_for(
         &self,
         index: ShardIndex,
@@ -275,7 +269,7 @@ mod tests {
 
     const ID: StripeId = StripeId { meta_group: MetaGroupId(1), lease: LeaseId(2), counter: 3 };
 
-    /// A stripe of counted bytes, encoded for targets 0 to 13.
+    /// Builds a stripe of sequential bytes, addressed to targets 0 to 13.
     fn stripe(data_bytes: usize) -> AddressedStripe {
         let config = DomainConfig::new(Provider::Shm, "stripe-test", ClusterKey::generate(), 16 << 20);
         let domain = Domain::open(config).unwrap();

@@ -1,4 +1,4 @@
-//! What buckets and users with quotas had in use when a gateway looked last.
+//! A gateway's cache of the most recently measured usage of buckets and users with quotas.
 
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -7,29 +7,28 @@ use tenfour_metadata_client::api::index::Usage;
 use tenfour_types::BucketId;
 use tokio::time::Instant;
 
-/// Buckets and users that are remembered.
+/// Maximum number of cached buckets and users.
 const CACHED_SCOPES_MAX: usize = 4096;
 
-/// What a quota is of.
+/// The bucket or user that a quota applies to.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum QuotaScope {
     Bucket(BucketId),
-    /// By the access key.
+    /// Identified by access key.
     Owner(String),
 }
 
-/// What a look has found, and what was admitted since.
+/// The last measured usage, and the writes admitted since.
 pub(crate) struct UsageSample {
     pub(crate) measured_at: Instant,
     pub(crate) measured: Usage,
-    /// In full, though it may replace what was found, or never be stored: a reason to look again, and none to refuse anybody.
+    /// An upper bound, since admitted writes may replace existing objects or fail. It triggers a new measurement, but never a rejection.
     pub(crate) admitted: Usage,
 }
 
-/// Held by whoever looks, or moves shares of the quota.
+/// Locked while measuring usage or rebalancing the quota's shares.
 type UsageSlot = tokio::sync::Mutex<Option<UsageSample>>;
 
-/// All of them.
 #[derive(Default)]
 pub(crate) struct UsageCache(Mutex<BTreeMap<QuotaScope, Arc<UsageSlot>>>);
 

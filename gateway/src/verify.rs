@@ -1,4 +1,4 @@
-//! Asks nodes whether shards are whole: each reads and verifies them from its disk. For operators and demonstrations; repairs nothing.
+//! Has nodes read shards from disk and verify them. Used by operators and demonstrations; repairs nothing.
 
 use crate::gateway::Gateway;
 use crate::nodes::Nodes;
@@ -10,13 +10,13 @@ use tenfour_types::shard_service::{FromNode, ShardRef, ToNode};
 use tenfour_types::{NodeId, ShardIndex, StripeRow};
 use tokio::time::timeout;
 
-/// Shards of one question; a node takes at most 256.
+/// Shards per request; a node accepts at most 256.
 const SHARDS_PER_REQUEST: usize = 200;
-/// A question is given up after so long: every shard of it may be 1 MiB on a busy disk.
+/// Generous, because each shard of a request may be 1 MiB on a busy disk.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl Gateway {
-    /// How many of the 14 shards of each stripe are whole on a disk now, in the order of the rows.
+    /// Returns, for each row, how many of its 14 shards are intact on disk.
     pub async fn verify(&self, rows: &[StripeRow]) -> Vec<usize> {
         let map = self.metadata().map();
         let mut by_node: BTreeMap<NodeId, Vec<(usize, ShardRef)>> = BTreeMap::new();
@@ -41,7 +41,7 @@ impl Gateway {
     }
 }
 
-/// Those of a node's shards that are whole; none of a node that does not answer.
+/// Returns those of a node's shards that it confirms to be intact.
 async fn intact_shards(
     nodes: &Nodes,
     node: NodeId,

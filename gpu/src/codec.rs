@@ -1,13 +1,10 @@
-//! [`DeviceCodec`]: a device as a [`Codec`], with the processor's codec behind it and beside it.
+//! [`DeviceCodec`]: a [`Codec`] that runs on a device, with the CPU codec for verification and fallback.
 //!
-//! The processor takes over whatever the device cannot: arguments that are wrong (its codec says what is), shards that are too
-//! long, a stripe that finds all slots taken, and everything from the moment at which the device fails, hangs or gives wrong bytes.
-//! The caller sees none of it, but that a call waits, and allocates a little. Block CRCs are the processor's too: those of the data while the device computes the parity.
+//! The CPU handles whatever the device cannot: invalid arguments (the CPU codec reports the error), oversized shards, stripes that find no free slot, and all work once the device has failed, hung or returned wrong data. Callers notice only that a call blocks and allocates a little. Block CRCs are always computed on the CPU, those of the data while the device computes parity.
 //!
-//! Every byte that the device computed is checked, by what the processor makes of the sources [`folded`] into a line each.
+//! Every byte that the device computes is verified, by running the same operation on the CPU over the sources [`folded`] into one line each.
 //!
-//! Invariant: no byte of the device's reaches the caller's memory before it was checked, and then the calling thread copies it: a
-//! device that was given up can write into slots only.
+//! Invariant: device output reaches the caller's memory only after verification, copied by the calling thread. A disabled device can write only into slots.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -41,12 +38,12 @@ impl<D: Device> DeviceCodec<D> {
         &self.cpu
     }
 
-    /// Whether the device reads these bytes where they are.
+    /// Whether the device can read these bytes without a staging copy.
     pub(crate) fn is_registered(&self, bytes: &[u8]) -> bool {
         self.engine.registrations().find(bytes).is_some()
     }
 
-    /// Hands the device a stripe's work, if it has room for it.
+    /// Submits a stripe to the device, or returns `None` if no slot is free.
     fn submit<'a>(&self, work: Work, shard: impl Fn(usize) -> &'a [u8]) -> Option<Pending<D::Slot>> {
         let Some(mut slot) = self.engine.take_slot() else {
             self.counters.declined.fetch_add(1, Ordering::Relaxed);
@@ -64,8 +61,7 @@ impl<D: Device> DeviceCodec<D> {
         Some(self.engine.submit(Job { work, shard_bytes, inputs, slot }))
     }
 
-    /// The device's part, done and checked against the lines that the outputs must fold to; their sums come along where there is room
-    /// for them. False when the device was given up; the outputs have to be computed again then.
+    /// Waits for the device, verifies its output against the `expected` folded lines, and copies it to `outputs`. Also fills `sums`, if given. Returns `false` if the device was disabled, in which case the caller must recompute the outputs.
     fn finish<'a>(
         &self,
         pending: &Pending<D::Slot>,
@@ -97,14 +93,14 @@ impl<D: Device> DeviceCodec<D> {
     }
 }
 
-/// Whether shards of that length, all equally long, fit a slot.
+/// Whether all `lengths` equal `shard_bytes`, and such shards fit in a slot.
 fn fits(shard_bytes: usize, lengths: impl IntoIterator<Item = usize>) -> bool {
     (1..=SHARD_BYTES_MAX).contains(&shard_bytes)
         && shard_bytes.is_multiple_of(SHARD_ALIGN_BYTES)
         && lengths.into_iter().all(|length| length == shard_bytes)
 }
 
-/// What is to be rebuilt from what, if that is as [`Codec::reconstruct`] wants it and fits a slot.
+/// Plans a reconstruction, if the arguments are valid for [`Codec::reconstruct`] and fit in a slot.
 fn rebuild_work(present: &[Option<&[u8]>; TOTAL_SHARDS], rebuild: &[(usize, &mut [u8])]) -> Option<Work> {
     let lengths = || present.iter().flatten().map(|shard| shard.len());
     let shard_bytes = lengths().next()?;
@@ -123,7 +119,7 @@ impl<D: Device> Codec for DeviceCodec<D> {
         "gpu"
     }
 
-    /// It has slots for whole ones, and each call waits for the device.
+    /// Slots hold whole stripes, and each call pays a round trip to the device.
     fn takes_whole_stripes(&self) -> bool {
         true
     }
@@ -183,7 +179,7 @@ impl<D: Device> Codec for DeviceCodec<D> {
         self.cpu.reconstruct(present, rebuild)
     }
 
-    /// One shard in, four changed: nothing that is worth a way to the device and back.
+    /// Runs on the CPU: updating parity for one shard is not worth a round trip to the device.
     fn update(
         &self,
         index: usize,

@@ -1,24 +1,24 @@
-//! What the device did, and what it did not. Plain atomics: nothing here decides anything.
+//! Statistics on work done by the device and by the CPU. They are used only for reporting.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Counters since the start.
+/// Cumulative counters.
 #[derive(Debug, Default)]
 pub(crate) struct Counters {
     /// Stripes encoded or rebuilt on the device.
     pub(crate) stripes: AtomicU64,
-    /// Bytes of their data.
+    /// Data bytes in those stripes.
     pub(crate) bytes: AtomicU64,
-    /// Stripes that were meant for the device, and found no room there or no device any more.
+    /// Stripes selected for the device that found no free slot, or a disabled device.
     pub(crate) declined: AtomicU64,
-    /// Stripes that the processor took over from a device that failed with them.
+    /// Stripes redone on the CPU after the device failed on them.
     pub(crate) cpu_fallbacks: AtomicU64,
-    /// Stripes that were not meant for the device.
+    /// Stripes for which the CPU was selected.
     pub(crate) on_cpu: AtomicU64,
 }
 
 impl Counters {
-    /// Each with its name.
+    /// Returns each counter's metric name and value.
     pub(crate) fn all(&self) -> [(&'static str, u64); 5] {
         let of = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         [

@@ -1,8 +1,6 @@
-//! [`Device`]: what runs batches of stripes beside the processor. CUDA is one; the tests' other ones are the same kernels compiled
-//! for the processor, and that with faults.
+//! [`Device`]: an accelerator that processes batches of stripes. CUDA is one implementation; tests use the same kernels compiled for the CPU, optionally with injected faults.
 //!
-//! Memory goes by value: whoever has a job may touch its slot, and while a device has it nobody else does. So a device that never
-//! answers keeps what it may still write to, and its caller goes on without.
+//! Memory is passed by value: only the owner of a job may touch its slot. A device that never responds therefore keeps the memory that it may still write to, and its caller continues without it.
 
 use std::fmt::Debug;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -15,40 +13,40 @@ use tenfour_types::limits::DATA_SHARDS;
 use crate::host_memory::{RegisteredSlice, Registrations};
 use crate::work::{Stripe, Work};
 
-/// Batches that may be under way at once: one is copied in, one computed, one copied out.
+/// Number of batches in flight: one being copied in, one computed, and one copied out.
 pub(crate) const LANES: usize = 3;
 
-/// Something that runs the kernels. All calls come from the one thread that made it.
+/// A device that runs the kernels. All calls come from the thread that created it.
 pub(crate) trait Device: Sized + Debug + 'static {
-    /// Memory for one stripe, on both sides.
+    /// Host and device memory for one stripe.
     type Slot: Slot;
 
-    /// What it is called.
+    /// Returns the device's name.
     fn name(&self) -> String;
 
-    /// Memory for one stripe with shards of up to `SHARD_BYTES_MAX`.
+    /// Allocates memory for one stripe with shards of up to `SHARD_BYTES_MAX`.
     fn slot(&mut self) -> Result<Self::Slot, DeviceError>;
 
-    /// Host memory that it reads without a copy into a slot.
+    /// Returns the host memory ranges that the device reads without a staging copy.
     fn registrations(&self) -> Registrations;
 
-    /// Begins to copy in, compute and copy out, and returns without waiting for it. The lane is below [`LANES`], and idle.
+    /// Starts copying in, computing and copying out, without waiting. `lane` must be idle, and below [`LANES`].
     fn launch(&mut self, lane: usize, jobs: &mut [Job<Self::Slot>]) -> Result<(), DeviceError>;
 
-    /// Whether all that was begun in the lane is done.
+    /// Whether all work launched in `lane` has finished.
     fn is_done(&mut self, lane: usize) -> Result<bool, DeviceError>;
 }
 
-/// The host's side of a stripe's memory.
+/// The host side of a stripe's memory.
 pub(crate) trait Slot: Send + Debug + 'static {
-    /// Where sources are put that the device cannot read where they are.
+    /// Staging buffer for sources that are not in registered memory.
     fn inputs(&mut self) -> &mut [u8];
 
-    /// What the device has written: the wanted shards, one after the other.
+    /// The output shards, stored consecutively.
     fn outputs(&self) -> &[u8];
 }
 
-/// Work on one stripe, with the memory that it happens in.
+/// The work for one stripe, with its slot.
 #[derive(Debug)]
 pub(crate) struct Job<S> {
     pub(crate) work: Work,
@@ -57,16 +55,16 @@ pub(crate) struct Job<S> {
     pub(crate) slot: S,
 }
 
-/// Where a source is.
+/// Location of a source shard.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Input {
-    /// In the slot, at its place.
+    /// In the slot's staging buffer.
     Staged,
     /// In registered memory.
     Registered(RegisteredSlice),
 }
 
-/// The stripes of each different work, in the order of its first; `base` is where the memory of that job's slot begins.
+/// Groups stripes by `Work`, in order of first appearance. `base` returns the start address of a job's slot.
 pub(crate) fn group_by_work<S>(jobs: &[Job<S>], base: impl Fn(usize, &S) -> u64) -> Vec<(Work, Vec<Stripe>)> {
     let mut groups: Vec<(Work, Vec<Stripe>)> = Vec::new();
     for (number, job) in jobs.iter().enumerate() {
@@ -79,48 +77,48 @@ pub(crate) fn group_by_work<S>(jobs: &[Job<S>], base: impl Fn(usize, &S) -> u64)
     groups
 }
 
-/// Why a device is not used, or no longer.
+/// Why a device is unavailable or was disabled.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DeviceError {
-    /// The driver refused.
+    /// A driver call failed.
     #[error("{call}: {reason}")]
     Driver {
-        /// What was called.
+        /// Name of the driver function.
         call: &'static str,
-        /// What it said.
+        /// The driver's error message.
         reason: String,
     },
-    /// A driver too old, or none.
+    /// The driver is missing or too old.
     #[error("the CUDA driver is missing or too old: {0}")]
     Missing(String),
-    /// It was waited for long enough.
+    /// The device did not respond in time.
     #[error("timed out after {} ms", .0.as_millis())]
     Hung(Duration),
-    /// Its bytes are not those of the processor.
+    /// The device's output does not match the CPU's.
     #[error("kernel {kernel} returned incorrect data for a stripe with {shard_bytes}-byte shards")]
     Wrong {
-        /// Of which kernel.
+        /// Name of the kernel.
         kernel: &'static str,
-        /// Of what size.
+        /// Size of each shard.
         shard_bytes: usize,
     },
-    /// What was asked for does not fit the memory that it was asked of.
+    /// The requested stripes do not fit in the buffer.
     #[error("{stripes} stripes of {shard_bytes}-byte shards need {} bytes, but the buffer has {bytes}", .stripes * .shard_bytes * 14)]
     Memory {
-        /// How many stripes.
+        /// Number of stripes requested.
         stripes: usize,
-        /// Bytes of a shard.
+        /// Size of each shard.
         shard_bytes: usize,
-        /// Bytes that there are.
+        /// Size of the buffer.
         bytes: usize,
     },
-    /// The operating system gave no thread.
+    /// A thread could not be spawned.
     #[error("failed to spawn a thread: {0}")]
     Thread(String),
 }
 
 impl DeviceError {
-    /// In words for who waits for a device to start: one that needs longer than it gets may only want its driver to stay loaded.
+    /// Formats the error for a failed device startup. A timeout gets a hint to keep the driver loaded.
     pub(crate) fn startup_message(&self) -> String {
         match self {
             Self::Hung(_) => format!(
@@ -131,7 +129,7 @@ impl DeviceError {
     }
 }
 
-/// The bindings panic when a driver lacks a symbol; that is a driver that cannot be used, not an end of the process.
+/// Converts a panic into an error. The bindings panic if the driver lacks a symbol, which must not terminate the process.
 pub(crate) fn catch_driver_panic<T>(call: impl FnOnce() -> Result<T, DeviceError>) -> Result<T, DeviceError> {
     catch_unwind(AssertUnwindSafe(call)).unwrap_or_else(|panic| {
         let text =
@@ -140,7 +138,7 @@ pub(crate) fn catch_driver_panic<T>(call: impl FnOnce() -> Result<T, DeviceError
     })
 }
 
-/// Asks the driver on a thread of its own and waits so long at most: a call may never return.
+/// Calls the driver on a separate thread and waits at most `limit`, because a call may never return.
 pub(crate) fn call_with_timeout<T: Send + 'static>(
     limit: Duration,
     call: impl FnOnce() -> Result<T, DeviceError> + Send + 'static,

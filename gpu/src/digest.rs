@@ -1,21 +1,20 @@
-//! BLAKE3 of bytes in a device's memory. The device computes the chaining values of whole pieces ([`SUBTREE_BYTES`]), the processor the last piece
-//! and what is above them, so that no more than that piece has to be copied.
+//! BLAKE3 of data in device memory. The device computes the chaining values of whole subtrees ([`SUBTREE_BYTES`]). The CPU hashes the last subtree and the upper levels, so only that subtree has to be copied.
 //!
-//! Invariant: the last piece is the processor's, however long it is: so no piece is the root of the tree, which has a value of its own kind.
+//! Invariant: the CPU always hashes the last subtree, even a full one, so the device never computes the root, which is finalised differently.
 
 use blake3::hazmat::{ChainingValue, HasherExt as _, Mode, merge_subtrees_non_root, merge_subtrees_root};
 
-/// Levels of the tree that the device computes above a chunk's.
+/// Number of tree levels above the chunks that the device computes.
 pub(crate) const LEVELS: u32 = 8;
-/// What one chaining value of the device is of.
+/// Input bytes covered by one chaining value from the device.
 pub(crate) const SUBTREE_BYTES: usize = blake3::CHUNK_LEN << LEVELS;
 
-/// How many pieces the device computes of so many bytes.
+/// Returns the number of subtrees that the device computes for an input of `bytes` bytes.
 pub(crate) fn subtree_count(bytes: usize) -> usize {
     bytes.saturating_sub(1) / SUBTREE_BYTES
 }
 
-/// The digest, of the values of all pieces but the last, and of the last.
+/// Computes the digest from the chaining values of all subtrees but the last, and the data of the last.
 pub(crate) fn digest(mut values: Vec<ChainingValue>, last: &[u8]) -> [u8; 32] {
     if values.is_empty() {
         return *blake3::hash(last).as_bytes();
@@ -37,7 +36,7 @@ fn merge(values: &[ChainingValue]) -> ChainingValue {
     }
 }
 
-/// How many of several subtrees are on the left: the largest power of two that leaves some for the right.
+/// Returns how many of `count` subtrees go on the left: the largest power of two below `count`.
 fn left_len(count: usize) -> usize {
     count.div_ceil(2).next_power_of_two()
 }

@@ -1,9 +1,8 @@
-//! The thread that drives a device: takes what is queued, begins it, looks whether it is done, and gives up on a device that fails.
+//! The thread that drives a device: it launches queued jobs, polls for completion, and disables the device if it fails.
 //!
-//! A batch is what has queued up while all lanes were busy. Into an idle lane a stripe goes alone and at once, so that batches cost
-//! no latency where there is no load. Callers never call the driver: it may never return, and then they go on without it.
+//! A batch is whatever was queued while all lanes were busy. If a lane is idle, a stripe is launched alone and immediately, so batching adds no latency at low load. Callers never call the driver themselves, so they can continue if it hangs.
 //!
-//! Invariant: after the device was given up nobody gets a slot or an answer of it, and no memory that it may still write to is freed.
+//! Invariant: once the device is disabled, no slot or result is handed out, and no memory that it may still write to is freed.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -20,14 +19,14 @@ use tenfour_types::Scaled;
 use crate::device::{Device, DeviceError, Job, LANES, catch_driver_panic};
 use crate::host_memory::Registrations;
 
-/// Stripes that may be on their way at once: each takes 14 MiB of pinned and as much of the device's memory.
+/// Maximum number of stripes in flight. Each takes 14 MiB of pinned memory, and as much device memory.
 pub(crate) const SLOTS: usize = 8;
-/// A batch is done after so long, or the device is given up. The longest takes a few milliseconds.
+/// The device is disabled if a batch takes longer than this. The longest normally takes a few milliseconds.
 pub(crate) const BATCH_TIMEOUT: Duration = Duration::from_secs(1);
-/// How often a batch that is under way is looked at.
+/// Polling interval for running batches.
 const POLL_INTERVAL: Duration = Duration::from_micros(20);
 
-/// A device with its thread.
+/// A device and the thread that drives it.
 pub(crate) struct Engine<D: Device> {
     shared: Arc<Shared<D::Slot>>,
     name: String,
@@ -53,11 +52,11 @@ struct Queued<S> {
     done: SyncSender<Job<S>>,
 }
 
-/// A job that was handed over.
+/// Handle for a submitted job.
 pub(crate) struct Pending<S>(Receiver<Job<S>>);
 
 impl<D: Device> Engine<D> {
-    /// Opens the device on a thread of its own, which keeps it. One that is not open `within` that time is taken for none.
+    /// Opens the device on a dedicated thread, which then owns it. Fails if opening takes longer than `open_timeout`.
     pub(crate) fn start(
         open: impl FnOnce() -> Result<D, DeviceError> + Send + 'static,
         timeout: Duration,
@@ -81,7 +80,7 @@ impl<D: Device> Engine<D> {
             Ok((device, slots)) => {
                 thread_shared.state.lock().free = slots;
                 if opened.send(Ok((device.name(), device.registrations()))).is_err() {
-                    return; // Too late: it was waited for long enough.
+                    return; // The caller has already timed out.
                 }
                 Driver { device, shared: thread_shared, lanes: [const { None }; LANES] }.run();
             }
@@ -104,33 +103,30 @@ impl<D: Device> Engine<D> {
         &self.registrations
     }
 
-    /// Batches begun.
+    /// Returns the number of batches launched.
     pub(crate) fn batches(&self) -> u64 {
         self.shared.batches.load(Ordering::Relaxed)
     }
 
-    /// Whether a slot could be had now.
     pub(crate) fn has_free_slot(&self) -> bool {
         !self.shared.state.lock().free.is_empty()
     }
 
-    /// Why the device was given up, if it was.
+    /// Returns the error that disabled the device, if any.
     pub(crate) fn failure(&self) -> Option<DeviceError> {
         self.shared.state.lock().failure.clone()
     }
 
-    /// Memory for a stripe; `None` when all is taken, or the device was given up or is no longer wanted.
+    /// Takes a free slot. Returns `None` if there is none, or if the device is disabled or shutting down.
     pub(crate) fn take_slot(&self) -> Option<D::Slot> {
         let mut state = self.shared.state.lock();
         if state.stopping { None } else { state.free.pop() }
     }
 
-    /// What was taken comes back.
     pub(crate) fn release_slot(&self, slot: D::Slot) {
         self.shared.release_slot(slot);
     }
 
-    /// Hands a job over.
     pub(crate) fn submit(&self, job: Job<D::Slot>) -> Pending<D::Slot> {
         let (done, response) = sync_channel(1);
         let mut state = self.shared.state.lock();
@@ -143,11 +139,10 @@ impl<D: Device> Engine<D> {
         Pending(response)
     }
 
-    /// The job, done; `None` when the device was given up meanwhile, or is now.
+    /// Waits for a job. Returns `None` if the device was disabled meanwhile, or disables it on timeout.
     pub(crate) fn wait(&self, pending: &Pending<D::Slot>) -> Option<Job<D::Slot>> {
         let timeout = self.shared.timeout;
-        // As long in the queue as under way, at worst; then even the thread that looks at the device hangs. Or the process was stopped
-        // that long, and the thread as well: it gets its chance.
+        // At worst, a job waits as long in the queue as it runs; beyond that, the driver thread itself hangs. Wait once more, in case the whole process was suspended.
         let response = pending.0.recv_timeout(timeout * 3).or_else(|error| match error {
             RecvTimeoutError::Timeout => pending.0.recv_timeout(timeout),
             RecvTimeoutError::Disconnected => Err(error),
@@ -166,13 +161,13 @@ impl<D: Device> Engine<D> {
         }
     }
 
-    /// The device is no longer wanted: when its thread has back what was taken, it frees all that it has of it.
+    /// Starts shutting down. The thread frees the device's resources once all slots have been returned.
     pub(crate) fn shutdown(&self) {
         self.shared.state.lock().stopping = true;
         self.shared.changed.notify_one();
     }
 
-    /// Gives the device up, for good.
+    /// Disables the device permanently.
     pub(crate) fn disable(&self, reason: DeviceError) {
         self.shared.disable(reason);
     }
@@ -208,7 +203,7 @@ impl<S> Shared<S> {
         }
     }
 
-    /// The first reason stays. Whoever waits in the queue goes on without; slots are kept from everybody, their memory too.
+    /// Records the first failure, releases the callers of queued jobs, and leaks all slots.
     fn disable(&self, reason: DeviceError) {
         let mut state = self.state.lock();
         if state.failure.is_some() {
@@ -225,7 +220,7 @@ impl<S> Shared<S> {
     }
 }
 
-/// What is under way in a lane.
+/// The batch running in a lane.
 struct RunningBatch<S> {
     jobs: Vec<Job<S>>,
     done: Vec<SyncSender<Job<S>>>,
@@ -250,7 +245,7 @@ impl<D: Device> Driver<D> {
             forget(jobs);
             drop(done);
         }
-        // To free anything of a device that hangs would wait for it.
+        // Freeing resources of a hung device would block.
         forget(self.device);
     }
 
@@ -273,12 +268,12 @@ impl<D: Device> Driver<D> {
         }
     }
 
-    /// Answers for the batches that are done.
+    /// Returns the jobs of finished batches to their callers.
     fn complete_batches(&mut self) -> Result<bool, DeviceError> {
         let mut progress = false;
         for lane in 0..LANES {
             let Some(batch) = &self.lanes[lane] else { continue };
-            // Before the look: between the two the process may have been stopped.
+            // Read the clock before polling, since the process may be suspended between the two.
             let is_overdue = batch.started.elapsed() > self.shared.timeout;
             if self.device.is_done(lane)? {
                 let Some(RunningBatch { jobs, done, .. }) = self.lanes[lane].take() else { continue };
@@ -295,7 +290,7 @@ impl<D: Device> Driver<D> {
         Ok(progress)
     }
 
-    /// Begins what is queued, all of it as one batch, where a lane is idle.
+    /// Launches all queued jobs as one batch, if a lane is idle.
     fn launch_batch(&mut self) -> Result<bool, DeviceError> {
         let Some(lane) = self.lanes.iter().position(Option::is_none) else { return Ok(false) };
         let queued = std::mem::take(&mut self.shared.state.lock().queue);
@@ -303,7 +298,7 @@ impl<D: Device> Driver<D> {
             return Ok(false);
         }
         let (jobs, done) = queued.into_iter().map(|Queued { job, done }| (job, done)).unzip();
-        // In its lane before the device knows of it: if that fails half-way, the memory is in its hands.
+        // Store the batch before launching it: if the launch fails halfway, the device may be using its memory.
         let batch = self.lanes[lane].insert(RunningBatch { jobs, done, started: Instant::now() });
         self.device.launch(lane, &mut batch.jobs)?;
         batch.started = Instant::now();

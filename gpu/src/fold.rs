@@ -1,19 +1,16 @@
-//! A shard of any length folded into one line of 64 bytes, by which all of it is checked for little.
+//! Folds a shard of any length into one 64-byte line, so that it can be verified cheaply.
 //!
-//! The code computes each byte of a parity shard from the bytes at the same place of the data, by the same sum everywhere. So it holds
-//! for sums of lines too, whatever the lines are multiplied by: the parity of the folded data is the folded parity. One wrong byte is always
-//! found, and so are several, unless they meet in the same column of the line and cancel each other there.
+//! The erasure code computes each parity byte as the same linear combination of the data bytes at that offset. It therefore commutes with any weighted sum of lines: the parity of the folded data equals the folded parity. A single wrong byte is always detected, and so are several, unless they fall in the same column of the line and cancel out.
 
 use tenfour_erasure::{BlockSums, crc64};
 use tenfour_types::limits::{CRC_BLOCK_BYTES, SHARD_ALIGN_BYTES};
 
-/// So many lines are only added, which costs least, before all so far is doubled. Odd: what is wrong in the same way in all of them stays.
-/// Two equal errors in one column of them are not seen: to double for each line takes more than twice as long, as long as to encode.
+/// Number of lines that are simply XORed before the running sum is doubled. It is odd, so that an identical error in all of them does not cancel out. Two equal errors in the same column of a group go undetected; doubling after every line would take more than twice as long, about as long as encoding.
 const GROUP_LINES: usize = 15;
 
 pub(crate) type Line = [u8; SHARD_ALIGN_BYTES];
 
-/// The shard, a multiple of a line long, folded; and its blocks' CRCs, while the bytes are in cache.
+/// Folds a shard, whose length must be a multiple of a line. Also computes its block CRCs into `sums`, while the data is in cache.
 pub(crate) fn folded(shard: &[u8], mut sums: Option<&mut BlockSums>) -> Line {
     let mut sum = [0; SHARD_ALIGN_BYTES];
     if let Some(sums) = &mut sums {
@@ -33,7 +30,7 @@ pub(crate) fn folded(shard: &[u8], mut sums: Option<&mut BlockSums>) -> Line {
     sum
 }
 
-/// In GF(2^8) over 0x11d, as the code is. Without a branch: the compiler makes vector instructions of it.
+/// Multiplies by two in the code's field, GF(2^8) over 0x11d. Branch-free, so that the compiler vectorises it.
 fn doubled(byte: u8) -> u8 {
     let overflow = (byte.cast_signed() >> 7).cast_unsigned();
     (byte << 1) ^ (overflow & 0x1d)

@@ -1,4 +1,4 @@
-//! [`Gpu`]: the first CUDA device of this machine, and a codec of it and the processor together.
+//! [`Gpu`]: this machine's first CUDA device, and a codec that uses both it and the CPU.
 
 use std::any::Any;
 use std::fmt;
@@ -20,23 +20,23 @@ use crate::probe::{LOOKED_FOR, Probe, probe, probe_with_timeout};
 use crate::selector::{CodecSelector, Costs, STARTUP_TIMEOUT, When};
 use crate::work::Work;
 
-/// Memory that a kernel alone is measured on, bytes: more than any cache of a device.
+/// Size of the buffer for kernel-only benchmarks; larger than any device cache.
 const BENCH_BYTES: usize = 512 << 20;
 
-/// What the driver may take longer for each GiB that the device is to read where it is.
+/// Extra timeout for each GiB of host memory that is registered.
 const REGISTER_TIME_PER_GIB: Duration = Duration::from_secs(1);
 
-/// No GPU can be used.
+/// No usable GPU was found.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("no usable GPU: {reason}. Searched for {} and {}, and found:\n{found}", LOOKED_FOR[0], LOOKED_FOR[1])]
 pub struct OpenError {
-    /// What was missing or refused.
+    /// What was missing or failed.
     pub reason: String,
-    /// What there is.
+    /// What was detected on this machine.
     pub found: Probe,
 }
 
-/// The device, and the codec that gives it stripes.
+/// A CUDA device, with a codec that offloads stripes to it.
 #[derive(Debug)]
 pub struct Gpu {
     selector: Arc<CodecSelector<Cuda>>,
@@ -45,7 +45,7 @@ pub struct Gpu {
 }
 
 impl Gpu {
-    /// What there is on this machine, if a device is among it. Opens none.
+    /// Probes this machine without opening a device, and fails if there is none.
     pub fn look() -> Result<Probe, OpenError> {
         Self::require_device(probe())
     }
@@ -59,8 +59,7 @@ impl Gpu {
         Err(OpenError { reason, found })
     }
 
-    /// Opens the first device (`CUDA_VISIBLE_DEVICES` says which that is). `cpu` is the processor's codec, `processors` how many
-    /// calls run at once at full speed. Nothing goes to the device before [`Gpu::measure`], unless `when` says always.
+    /// Opens the first device, as selected by `CUDA_VISIBLE_DEVICES`. `cpu` is the CPU codec, and `processors` the number of calls that can run concurrently at full speed. Unless `when` is `Always`, nothing goes to the device before [`Gpu::measure`].
     pub fn open(cpu: Arc<dyn Codec>, when: When, processors: usize) -> Result<Self, OpenError> {
         let found = Self::require_device(probe_with_timeout(STARTUP_TIMEOUT))?;
         let (opened, module) = sync_channel(1);
@@ -80,26 +79,25 @@ impl Gpu {
         Ok(Self { selector, module, counters })
     }
 
-    /// The codec that gives a stripe to the device where that costs less, and to the processor otherwise and when the device fails.
+    /// Returns a codec that uses the device where that is cheaper, and the CPU otherwise or after a device failure.
     #[must_use]
     pub fn codec(&self) -> Arc<dyn Codec> {
         self.selector.clone()
     }
 
-    /// The device's name.
+    /// Returns the device's name.
     #[must_use]
     pub fn device_name(&self) -> &str {
         self.selector.codec().engine().name()
     }
 
-    /// Why the device is used no longer, if it is not.
+    /// Returns the error that disabled the device, if any.
     #[must_use]
     pub fn lost(&self) -> Option<DeviceError> {
         self.selector.codec().engine().failure()
     }
 
-    /// Lets the device read memory of this process where it is, instead of from a copy: whole pages from address `start` on, that
-    /// `owner` keeps mapped.
+    /// Registers host memory, so that the device reads it without a staging copy. The range must be whole pages, and `owner` must keep it mapped.
     pub fn register(
         &self,
         owner: impl Any + Send + Sync,
@@ -107,12 +105,12 @@ impl Gpu {
         bytes: usize,
     ) -> Result<(), DeviceError> {
         let (module, list) = (self.module.clone(), self.selector.codec().engine().registrations().clone());
-        // Every page is made resident.
+        // Registration makes every page resident.
         let extra_time = REGISTER_TIME_PER_GIB * (bytes >> 30) as u32;
         self.call_driver(extra_time, move || ffi::register(&module, &list, Box::new(owner), start, bytes))
     }
 
-    /// Calls the driver without waiting for ever: one that does not answer is given up. `longer` is what this call may take beyond others.
+    /// Calls the driver with a timeout, extended by `extra_time`. Disables the device if it expires.
     fn call_driver<T: Send + 'static>(
         &self,
         extra_time: Duration,
@@ -130,22 +128,21 @@ impl Gpu {
         self.lost().map_or(Ok(()), Err)
     }
 
-    /// Whether any stripe goes to the device, by what was measured or because all do.
+    /// Whether any stripe goes to the device, because of measured costs or `When::Always`.
     #[must_use]
     pub fn is_of_use(&self) -> bool {
         self.selector.is_device_useful()
     }
 
-    /// Lets go of the device: of its memory, of what was registered and of its context, on a thread that nobody waits for. The codec
-    /// goes on, on the processor.
+    /// Releases the device's memory, registrations and context on a background thread. The codec keeps working on the CPU.
     pub fn release(self) {
         let Self { selector, module, .. } = self;
-        // First, so that it is the thread that has it last.
+        // Drop this first, so that the engine's thread holds the last reference.
         drop(module);
         selector.codec().engine().shutdown();
     }
 
-    /// Measures both sides, for memory that is registered and memory that is not, and chooses by it from now on.
+    /// Measures the CPU and the device with registered and unregistered memory, and uses the results for selection from now on.
     pub fn measure(&self) -> Result<Costs, DeviceError> {
         let mut costs = self.costs(&mut vec![0xa5; STRIPE_BYTES])?;
         let mut pinned = self.pinned(1)?;
@@ -159,7 +156,7 @@ impl Gpu {
         self.check_enabled().map(|()| costs)
     }
 
-    /// Each counter with its name.
+    /// Returns each counter's name and value.
     #[must_use]
     pub fn counted(&self) -> Vec<(&'static str, u64)> {
         let engine = self.selector.codec().engine();
@@ -169,26 +166,25 @@ impl Gpu {
         all
     }
 
-    /// Memory of the device, to encode in where the bytes are there already.
+    /// Allocates device memory, for encoding data that is already on the device.
     pub fn device_memory(&self, bytes: usize) -> Result<DeviceMemory, DeviceError> {
         let module = self.module.clone();
         self.call_driver(Duration::ZERO, move || DeviceMemory::new(&module, bytes))
     }
 
-    /// The kernels, in their context.
+    /// Returns the loaded kernels.
     #[must_use]
     pub fn module(&self) -> &Arc<Module> {
         &self.module
     }
 
-    /// Rows of a table, each measured for `duration`: kernels alone, beside the rate of a plain copy; and, for shards of up to
-    /// `SHARD_BYTES_MAX`, with the transfers, and end to end.
+    /// Runs benchmarks, each for `duration`: the kernels alone, relative to a plain device copy; and, for shards of up to `SHARD_BYTES_MAX`, with transfers and end to end.
     pub fn bench(&self, shards: &[usize], duration: Duration) -> Result<Vec<Row>, DeviceError> {
         let mut rows = Vec::new();
         for shard_bytes in shards.iter().copied() {
             rows.extend(catch_driver_panic(|| self.bench_kernels(shard_bytes, duration))?);
             if shard_bytes > SHARD_BYTES_MAX {
-                continue; // No slot takes them.
+                continue; // Too large for a slot.
             }
             let mut pinned = self.pinned(SLOTS)?;
             let mut host = vec![vec![0xa5; STRIPE_BYTES]; SLOTS];
@@ -247,7 +243,7 @@ impl Gpu {
         Ok(rows)
     }
 
-    /// Pinned stripes that the device reads in place.
+    /// Allocates pinned stripes that the device reads without a staging copy.
     fn pinned(&self, stripes: usize) -> Result<PinnedStripes<'_>, DeviceError> {
         let mut all = PinnedStripes { gpu: self, stripes: Vec::new() };
         for _ in 0..stripes {
@@ -262,7 +258,7 @@ impl Gpu {
     }
 }
 
-/// As often as fits the time, begun in rounds that a device does in well under a second: how often, and how long it took.
+/// Repeats `launch` for `duration`, in batches that take well under a second. Returns the number of launches and the elapsed time.
 fn repeat(
     memory: &mut DeviceMemory,
     duration: Duration,
@@ -282,7 +278,7 @@ fn repeat(
     Ok((times, started.elapsed()))
 }
 
-/// A stripe of our own making that a codec refuses.
+/// Converts a codec error on a benchmark stripe.
 fn measurement_error(error: CodecError) -> DeviceError {
     DeviceError::Driver { call: "measurement", reason: error.to_string() }
 }
@@ -308,7 +304,7 @@ impl Drop for PinnedStripes<'_> {
         for memory in self.stripes.drain(..) {
             engine.registrations().remove(memory.as_ptr().addr());
             if engine.failure().is_some() {
-                // A device that hangs may still read it, and to free it would wait for that.
+                // A hung device may still read the memory, and freeing it would block.
                 std::mem::forget(memory);
             }
         }

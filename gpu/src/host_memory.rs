@@ -1,7 +1,6 @@
-//! Which memory of this process the device can read where it is.
+//! Tracks the host memory that the device can read without a staging copy.
 //!
-//! Invariant: a [`RegisteredSlice`] is only made of a slice that lies in a range which is registered; what holds the range registered lives
-//! as long as the range is listed. A device only ever reads it: a caller that no longer waits may let go of it at any time.
+//! Invariant: a [`RegisteredSlice`] is created only for a slice within a registered range, and a range's owner lives as long as the range is listed. The device only reads such memory, so a caller that has stopped waiting may release it at any time.
 
 use std::any::Any;
 use std::fmt;
@@ -9,7 +8,7 @@ use std::sync::Arc;
 
 use parking_lot::RwLock;
 
-/// The ranges; a clone is the same list.
+/// The registered ranges. Clones share the list.
 #[derive(Clone, Default)]
 pub(crate) struct Registrations(Arc<RwLock<Vec<Range>>>);
 
@@ -19,31 +18,29 @@ struct Range {
     _owner: Box<dyn Any + Send + Sync>,
 }
 
-/// Where a source lies in registered memory.
+/// The location of a source shard in registered memory.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct RegisteredSlice {
-    /// Its first byte.
     pub(crate) address: usize,
 }
 
 impl Registrations {
-    /// Lists a range; `held` keeps it registered.
+    /// Adds a range, which `owner` keeps registered.
     pub(crate) fn add(&self, start: usize, bytes: usize, owner: impl Any + Send + Sync) {
         self.0.write().push(Range { start, bytes, _owner: Box::new(owner) });
     }
 
-    /// Ends the listing of the range that begins there.
+    /// Removes the range that begins at `start`.
     pub(crate) fn remove(&self, start: usize) {
         self.0.write().retain(|range| range.start != start);
     }
 
-    /// Ends all listings.
     pub(crate) fn clear(&self) {
         let ranges = std::mem::take(&mut *self.0.write());
         drop(ranges);
     }
 
-    /// The slice as the device may read it, if all of it is registered.
+    /// Returns the slice's location, if it is entirely within a registered range.
     pub(crate) fn find(&self, slice: &[u8]) -> Option<RegisteredSlice> {
         let address = slice.as_ptr().addr();
         let covers = |range: &Range| {

@@ -1,16 +1,14 @@
-//! tenfour: the 10+4 code on CUDA, found at run time.
+//! The 10+4 erasure code of tenfour on CUDA, which is detected at run time.
 //!
-//! [`Gpu::codec`] is a [`Codec`](tenfour_erasure::Codec) that gives each stripe to the device or to the processor, whichever does it for
-//! less, and to the processor alone from the moment at which the device fails. [`probe`] says what there is.
+//! [`Gpu::codec`] is a [`Codec`](tenfour_erasure::Codec) that runs each stripe on the device or the CPU, whichever is cheaper, and only on the CPU once the device has failed. [`probe`] reports the available driver and devices.
 //!
-//! [`CudaDevices`] knows memory that programs have on devices, for clients that store it and read into it.
+//! [`CudaDevices`] gives access to applications' device memory, for clients that upload from it and download into it.
 //!
-//! **Nothing here has run on a GPU yet.** The kernels' source, compiled for the processor, and the shipped PTX, executed by an
-//! interpreter, are checked byte for byte against the reference; the watchdog is tested with devices that fail on purpose.
+//! **Nothing here has run on a GPU yet.** The kernel source, compiled for the CPU, and the bundled PTX, run by an interpreter, are checked byte for byte against the reference. The watchdog is tested with mock devices that inject faults.
 //!
-//! Not here, on purpose: nodes and gateways, and any link to CUDA at build time: a machine without a driver is a normal machine.
+//! This crate knows nothing about nodes or gateways, and does not link to CUDA at build time, so it works on machines without a driver.
 //!
-//! Invariant: no caller waits for a device without a limit, and gets bytes of it that nobody checked.
+//! Invariant: callers never wait for a device without a timeout, and never receive unverified output from it.
 #![warn(missing_docs)]
 
 mod codec;

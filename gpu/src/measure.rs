@@ -1,6 +1,6 @@
-//! What a stripe costs on the processor and by way of the device, on this machine, now: for the choice at the start, and for tables.
+//! Measures the cost of a stripe on this machine's CPU and device, for codec selection at startup and for benchmarks.
 //!
-//! Invariant: both sides take turns, and medians count.
+//! Invariant: CPU and device rounds alternate, and the medians are used.
 
 use std::time::{Duration, Instant};
 
@@ -12,29 +12,29 @@ use crate::codec::DeviceCodec;
 use crate::device::Device;
 use crate::selector::{Cost, Costs, Operation};
 
-/// Sizes of shards that are measured, bytes; between them the next smaller one counts.
+/// Shard sizes that are measured. Other sizes use the next smaller one.
 const SHARD_BYTES: [usize; 5] = [4 << 10, 16 << 10, 64 << 10, 256 << 10, SHARD_BYTES_MAX];
-/// Rounds of which the median counts.
+/// Number of rounds from which the median is taken.
 const ROUNDS: usize = 5;
-/// A round is at least so long.
+/// Minimum duration of a round.
 const ROUND_DURATION: Duration = Duration::from_micros(300);
-/// What a measured stripe takes at most.
+/// Maximum size of a measured stripe.
 pub(crate) const STRIPE_BYTES: usize = TOTAL_SHARDS * SHARD_BYTES_MAX;
 
-/// A row of a table. The names are those of `tenfour bench encode --json`.
+/// One benchmark result. Field names match `tenfour bench encode --json`.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Row {
     /// `encode`, `encode+crc`, `reconstruct1` or `reconstruct4`.
     pub op: &'static str,
-    /// Bytes of a shard.
+    /// Size of each shard.
     pub shard_bytes: usize,
-    /// Where the bytes are: `device` (the kernel alone), `registered` (copied in and out by the device) or `host` (staged as well).
+    /// Where the data is: `device` (the kernel alone), `registered` (copied in and out by the device) or `host` (also staged).
     pub residency: &'static str,
-    /// Calls at the same time.
+    /// Number of concurrent callers.
     pub callers: usize,
-    /// 10^9 bytes of data a second.
+    /// Data throughput in 10^9 bytes per second.
     pub gb_per_s: f64,
-    /// For kernels alone, the share of the rate at which the device copies its own memory, over all bytes read and written.
+    /// For kernel-only rows: the rate of bytes read and written, as a fraction of the device's memory copy bandwidth.
     pub of_copy_bandwidth: Option<f64>,
 }
 
@@ -46,7 +46,7 @@ struct Stripe<'a> {
 }
 
 impl<'a> Stripe<'a> {
-    /// In memory of at least 14 shards.
+    /// `memory` must hold at least 14 shards.
     fn new(memory: &'a mut [u8], shard_bytes: usize) -> Self {
         let sums = Box::new([const { BlockSums::new() }; TOTAL_SHARDS]);
         Self { memory, shard_bytes, sums }
@@ -62,7 +62,7 @@ impl<'a> Stripe<'a> {
         codec.encode(&data, &mut parity, with_sums.then_some(&mut *self.sums))
     }
 
-    /// The first shard, from the others.
+    /// Reconstructs the first shard from the others.
     fn rebuild(&mut self, codec: &dyn Codec) -> Result<(), CodecError> {
         let (first, others) = self.memory.split_at_mut(self.shard_bytes);
         let mut shards = others.chunks_exact(self.shard_bytes);
@@ -77,7 +77,7 @@ impl<'a> Stripe<'a> {
         }
     }
 
-    /// A round of calls: the time of one, and the processor's part of it.
+    /// Runs one round, and returns the wall-clock and CPU time per call.
     fn round(&mut self, codec: &dyn Codec, operation: Operation) -> Result<(Duration, Duration), CodecError> {
         let (started, busy) = (Instant::now(), thread_cpu_time());
         let mut calls = 0;
@@ -91,7 +91,7 @@ impl<'a> Stripe<'a> {
     }
 }
 
-/// How long this thread has run, not waited.
+/// Returns the calling thread's CPU time.
 fn thread_cpu_time() -> Duration {
     let time = clock_gettime(ClockId::ThreadCPUTime);
     Duration::new(time.tv_sec.unsigned_abs(), time.tv_nsec.unsigned_abs() as u32)
@@ -102,7 +102,7 @@ fn median<T: Ord + Copy + Default>(mut values: Vec<T>) -> T {
     values.get(values.len() / 2).copied().unwrap_or_default()
 }
 
-/// The costs of stripes in that memory, of [`STRIPE_BYTES`], which the device can read in place or not. Well under a second.
+/// Measures costs in `memory`, which holds [`STRIPE_BYTES`] and may or may not be registered. Takes well under a second.
 pub(crate) fn costs<D: Device>(codec: &DeviceCodec<D>, memory: &mut [u8]) -> Result<Costs, CodecError> {
     let mut costs = Vec::new();
     let in_place = codec.is_registered(memory);
@@ -123,7 +123,7 @@ pub(crate) fn costs<D: Device>(codec: &DeviceCodec<D>, memory: &mut [u8]) -> Res
     Ok(Costs(costs))
 }
 
-/// The rate of so many callers at once, each with a stripe of its own, 10^9 bytes of data a second.
+/// Measures encoding throughput in GB/s, with one concurrent caller per buffer.
 pub(crate) fn rate(
     codec: &dyn Codec,
     buffers: &mut [&mut [u8]],
@@ -154,7 +154,7 @@ pub(crate) fn rate(
     Ok(gb_per_s(stripes, shard_bytes, started.elapsed()))
 }
 
-/// 10^9 bytes of data a second.
+/// Returns data throughput in 10^9 bytes per second.
 pub(crate) fn gb_per_s(stripes: u64, shard_bytes: usize, time: Duration) -> f64 {
     stripes as f64 * (DATA_SHARDS * shard_bytes) as f64 / 1e9 / time.as_secs_f64()
 }

@@ -1,6 +1,6 @@
-//! What CUDA offers on this machine.
+//! Detects the CUDA driver and devices on this machine.
 //!
-//! Invariant: [`probe`] never panics, fails or hangs; what is missing is told in words. It makes no context on any device.
+//! Invariant: [`probe`] never panics, fails or hangs; it describes what is missing instead. It creates no context on any device.
 
 use std::fmt;
 use std::time::Duration;
@@ -11,13 +11,13 @@ use crate::device::{DeviceError, call_with_timeout, catch_driver_panic};
 use crate::ffi::{self, FoundDevice};
 use crate::selector::STARTUP_TIMEOUT;
 
-/// The libraries that [`probe`] asks the dynamic loader for, as they are called on Linux.
+/// The libraries that [`probe`] tries to load, by their Linux names.
 pub const LOOKED_FOR: [&str; 2] = ["libcuda.so (the NVIDIA driver)", "libnvrtc.so (the run-time compiler)"];
 
-/// What was looked for and what was found.
+/// The result of probing for CUDA.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Probe {
-    /// The driver's CUDA version, `(major, minor)`, or why there is none to use.
+    /// The driver's CUDA version as `(major, minor)`, or the reason why no driver is usable.
     pub driver: Result<(i32, i32), String>,
     /// Whether the run-time compiler's library can be loaded.
     pub compiler: bool,
@@ -25,8 +25,7 @@ pub struct Probe {
     pub devices: Vec<FoundDevice>,
 }
 
-/// Looks for the driver, the run-time compiler and the devices, for a minute (times the process's scale) at most. Creates no context
-/// on any device.
+/// Detects the driver, the run-time compiler and the devices. Takes at most a minute, multiplied by the process's timeout scale. Creates no context on any device.
 #[must_use]
 pub fn probe() -> Probe {
     probe_with_timeout(STARTUP_TIMEOUT)

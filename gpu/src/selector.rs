@@ -1,9 +1,8 @@
-//! [`CodecSelector`]: which stripes go to the device.
+//! [`CodecSelector`]: chooses between the GPU and the CPU for each stripe.
 //!
-//! By what was measured on this machine, for stripes of that size, where their bytes lie. With processors to spare it is who answers
-//! sooner; when every processor encodes already, it is who takes less of one: the device's copies and checksums, or all the work.
+//! The choice uses costs measured on this machine for the stripe's size and kind of memory. With idle cores, the lower latency wins. When all cores are already encoding, the lower CPU time wins: the copies and checksums for the device, against doing all the work on the CPU.
 //!
-//! Invariant: nothing goes to the device before it was measured, unless the operator wants all of it there.
+//! Invariant: no stripe goes to the device before it has been measured, unless the operator has forced its use.
 
 use std::fmt;
 use std::sync::Arc;
@@ -21,48 +20,47 @@ use crate::device::Device;
 /// When the device is used.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum When {
-    /// For the stripes for which it costs less.
+    /// Only for stripes where it was measured to be cheaper.
     Measured,
-    /// For all that it has room for.
+    /// For every stripe that it has capacity for.
     Always,
 }
 
-/// How long the driver may take, when a process starts, for what may take long: it may have to compile the kernels, and without its persistence
-/// daemon it initialises every GPU of the machine anew, which takes 1 to 3 s each (docs.nvidia.com/deploy/driver-persistence, "Overview").
+/// Timeout for slow driver calls at process startup. The driver may have to compile the kernels, and without its persistence daemon it reinitialises every GPU in the machine, at 1 to 3 s each (docs.nvidia.com/deploy/driver-persistence, "Overview").
 pub(crate) const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// What is done with a stripe.
+/// An erasure coding operation on a stripe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Operation {
-    /// Parity and block CRCs, as a PUT wants them.
+    /// Computing parity and block CRCs, for a PUT.
     Encode,
-    /// One lost shard, as a GET wants it.
+    /// Reconstructing one lost shard, for a GET.
     Rebuild,
 }
 
-/// What one stripe costs here and there.
+/// The measured cost of one stripe on the CPU and on the device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Cost {
-    /// Of doing what.
+    /// The operation measured.
     pub operation: Operation,
-    /// With shards of that size.
+    /// Size of each shard.
     pub shard_bytes: usize,
-    /// Whether the device reads the bytes where they are.
+    /// Whether the data is in registered memory, which the device reads without a staging copy.
     pub in_place: bool,
-    /// From call to return on the processor, which is busy all that time.
+    /// Latency on the CPU, which is busy throughout.
     pub cpu: Duration,
-    /// From call to return by way of the device.
+    /// Latency on the device.
     pub device: Duration,
-    /// How long a processor is busy meanwhile.
+    /// CPU time used while the device does the work.
     pub device_busy: Duration,
 }
 
-/// Costs by operation, size and place.
+/// Measured costs by operation, shard size and kind of memory.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Costs(pub Vec<Cost>);
 
 impl Costs {
-    /// Whether the device is the better choice. The device gains with size, so what was measured for the next smaller size counts.
+    /// Whether the device is the better choice. Its advantage grows with size, so the next smaller measured size is used.
     fn prefer_device(
         &self,
         operation: Operation,
@@ -78,12 +76,12 @@ impl Costs {
         })
     }
 
-    /// Whether the device is the better choice for anything.
+    /// Whether the device is the better choice in any measured case.
     fn ever_prefer_device(&self) -> bool {
         self.0.iter().any(|cost| cost.device.min(cost.device_busy) < cost.cpu)
     }
 
-    /// The smallest size of shards from which on the device is chosen for encoding.
+    /// Returns the smallest shard size at which the device is chosen for encoding.
     #[must_use]
     pub fn encodes_from(&self, in_place: bool, is_loaded: bool) -> Option<usize> {
         let mut sizes: Vec<usize> = self.0.iter().map(|cost| cost.shard_bytes).collect();
@@ -117,7 +115,7 @@ pub(crate) struct CodecSelector<D: Device> {
     codec: DeviceCodec<D>,
     mode: When,
     costs: RwLock<Costs>,
-    /// Calls that encode on a processor now.
+    /// Number of calls currently running on the CPU.
     on_cpu: AtomicUsize,
     processors: usize,
     counters: Arc<Counters>,
@@ -139,7 +137,7 @@ impl<D: Device> CodecSelector<D> {
         &self.codec
     }
 
-    /// From now on these decide.
+    /// Replaces the costs used for selection.
     pub(crate) fn set_costs(&self, costs: Costs) {
         *self.costs.write() = costs;
     }
@@ -153,7 +151,7 @@ impl<D: Device> CodecSelector<D> {
         match self.mode {
             When::Always => true,
             When::Measured => {
-                // With the one that asks.
+                // Count this call too.
                 let is_loaded = self.on_cpu.load(Ordering::Relaxed) + 1 >= self.processors;
                 let in_place = self.codec.is_registered(sample);
                 self.costs.read().prefer_device(operation, sample.len(), in_place, is_loaded)
@@ -162,7 +160,7 @@ impl<D: Device> CodecSelector<D> {
         }
     }
 
-    /// Runs it on the processor that calls.
+    /// Runs `work` with the CPU codec on the calling thread.
     fn run_on_cpu<T>(&self, work: impl FnOnce(&dyn Codec) -> T) -> T {
         self.counters.on_cpu.fetch_add(1, Ordering::Relaxed);
         self.on_cpu.fetch_add(1, Ordering::Relaxed);
@@ -180,7 +178,7 @@ impl<D: Device> Codec for CodecSelector<D> {
         }
     }
 
-    /// As the device does, as long as any stripe may go there: it is chosen, and was measured, by the length of a call.
+    /// Follows the device codec if any stripe may go there, because selection and measurements are based on the length of a call.
     fn takes_whole_stripes(&self) -> bool {
         self.is_device_useful() && self.codec.takes_whole_stripes()
     }

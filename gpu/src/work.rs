@@ -1,18 +1,17 @@
-//! What a kernel is to do with one stripe, and the parameters that say so: the structures of `kernel/code.cu`, word for word.
+//! Describes a kernel's work on one stripe, and builds its parameters, which must match the structs in `kernel/code.cu` exactly.
 //!
-//! Invariant: a stripe's memory is fourteen places of one length, the ten sources in the order of [`Work::sources`] and then the
-//! wanted shards, so that a kernel never needs another place, and what it writes is one piece.
+//! Invariant: a stripe's memory is fourteen buffers of equal length: the ten sources in the order of [`Work::sources`], then the requested shards. A kernel therefore needs no other memory, and its output is contiguous.
 
 use tenfour_erasure::Plan;
 use tenfour_types::limits::{DATA_SHARDS, PARITY_SHARDS, TOTAL_SHARDS};
 
-/// Stripes that one launch takes.
+/// Maximum number of stripes per launch.
 pub(crate) const STRIPES_MAX: usize = 24;
-/// Threads of a block.
+/// Threads per block.
 pub(crate) const THREADS: u32 = 256;
-/// What a thread takes of each shard, bytes.
+/// Bytes of each shard that one thread processes.
 const VECTOR_BYTES: usize = 16;
-/// Up to so many rebuilt shards the plain product moves no more and multiplies less than the syndrome form.
+/// Up to this many rebuilt shards, the plain matrix product needs fewer multiplications than the syndrome form, and no more memory traffic.
 const PLAIN_PRODUCT_ROWS: usize = 2;
 
 /// The functions of `kernel/code.cu`.
@@ -40,7 +39,7 @@ impl Kernel {
     }
 }
 
-/// One stripe's work; stripes of equal work share a launch.
+/// The work for one stripe. Stripes with equal work share a launch.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Work {
     pub(crate) kernel: Kernel,
@@ -49,12 +48,12 @@ pub(crate) struct Work {
     /// The shards that are written.
     requested: [usize; PARITY_SHARDS],
     rows: usize,
-    /// A row for each wanted shard: over the sources, or over the four syndromes.
+    /// One row per requested shard, over either the sources or the four syndromes.
     coefficients: [[u8; DATA_SHARDS]; PARITY_SHARDS],
 }
 
 impl Work {
-    /// Parity from data.
+    /// Returns the work that computes parity from data.
     pub(crate) fn encode() -> Self {
         Self {
             kernel: Kernel::Encode,
@@ -65,7 +64,7 @@ impl Work {
         }
     }
 
-    /// One to four `requested` shards from those that are present, at least ten; `None` for any other number of them.
+    /// Returns the work that reconstructs `requested` from at least ten present shards, or `None` unless one to four are requested.
     pub(crate) fn rebuild(present: [bool; TOTAL_SHARDS], requested: &[usize]) -> Option<Self> {
         let kernel = match requested.len() {
             1 => Kernel::Product1,
@@ -87,12 +86,12 @@ impl Work {
         Some(Self { kernel, sources: plan.sources, requested: indexes, rows: requested.len(), coefficients })
     }
 
-    /// The shards that are written, in the order in which they lie behind the sources.
+    /// Returns the output shards, in the order in which they follow the sources.
     pub(crate) fn requested(&self) -> &[usize] {
         &self.requested[..self.rows]
     }
 
-    /// The kernel's second parameter. `Product` and `Syndrome` have no member but 32-bit words, so neither has a gap.
+    /// Builds the kernel's second parameter. `Product` and `Syndrome` consist only of 32-bit words, so they have no padding.
     pub(crate) fn plan(&self) -> Vec<u32> {
         let terms = match self.kernel {
             Kernel::Encode => return Vec::new(),
@@ -126,7 +125,7 @@ pub(crate) struct Stripe {
 }
 
 impl Stripe {
-    /// The places of a stripe's memory that begins at `base`.
+    /// Lays out the sources and outputs of `work` from `base`.
     pub(crate) fn at(base: u64, shard_bytes: usize, work: &Work) -> Self {
         let mut shards = [0; TOTAL_SHARDS];
         for (place, shard) in work.sources.iter().chain(work.requested()).enumerate() {
@@ -135,13 +134,13 @@ impl Stripe {
         Self { shards, vectors: (shard_bytes / VECTOR_BYTES) as u64 }
     }
 
-    /// Fourteen shards one after the other, in their order.
+    /// Lays out fourteen consecutive shards in index order.
     pub(crate) fn in_order(base: u64, shard_bytes: usize) -> Self {
         let shards = std::array::from_fn(|shard| base + (shard * shard_bytes) as u64);
         Self { shards, vectors: (shard_bytes / VECTOR_BYTES) as u64 }
     }
 
-    /// Blocks of threads that it takes.
+    /// Returns the number of thread blocks needed.
     fn blocks(&self) -> u32 {
         self.vectors.div_ceil(u64::from(THREADS)) as u32
     }
@@ -154,14 +153,14 @@ pub(crate) struct Batch([Stripe; STRIPES_MAX]);
 
 #[cfg(test)]
 impl Batch {
-    /// As it lies in memory.
+    /// Returns the in-memory representation.
     pub(crate) fn bytes(&self) -> Vec<u8> {
         let words = self.0.iter().flat_map(|stripe| stripe.shards.into_iter().chain([stripe.vectors]));
         words.flat_map(u64::to_le_bytes).collect()
     }
 }
 
-/// A launch: its grid, and what it works on.
+/// The grid size and stripes of one kernel launch.
 #[derive(Debug)]
 pub(crate) struct Launch {
     pub(crate) blocks: u32,
@@ -169,7 +168,7 @@ pub(crate) struct Launch {
     pub(crate) batch: Box<Batch>,
 }
 
-/// As few launches as the stripes need.
+/// Splits stripes into as few launches as possible.
 pub(crate) fn launches(stripes: &[Stripe]) -> impl Iterator<Item = Launch> {
     stripes.chunks(STRIPES_MAX).map(|group| {
         let mut batch = Box::new(Batch([Stripe::default(); STRIPES_MAX]));
@@ -186,7 +185,7 @@ pub(crate) fn launches(stripes: &[Stripe]) -> impl Iterator<Item = Launch> {
 mod tests {
     use super::*;
 
-    /// A driver takes at most 4 KiB of parameters.
+    /// The driver accepts at most 4 KiB of parameters.
     #[test]
     fn the_parameters_fit_a_launch() {
         let present = std::array::from_fn(|shard| shard >= 4);

@@ -1,4 +1,4 @@
-//! Deletes a key after a waiting time, which begins and ends by the cluster's time.
+//! Schedules a key's deletion after a waiting period, measured in cluster time.
 
 use crate::KeyError;
 use crate::keyring::{DELETION_TIME_UNSET, DocumentChanges, KeyState, Keyring};
@@ -7,14 +7,13 @@ use std::time::Duration;
 use tenfour_types::Scaled;
 use tokio::time::{Instant, sleep};
 
-/// The cluster's time goes on every half a minute, where most nodes are there.
+/// How long to wait for cluster time to advance. It advances every 30 seconds while a majority of the nodes is up.
 const CLUSTER_TIME_TIMEOUT: Duration = Duration::from_secs(90);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Has a key refused from now on, and deleted after so long.
+/// Disables a key at once, and schedules its deletion after `wait`.
 ///
-/// The cluster keeps its time only as long as somebody goes by it, and what it says until then may be of last year. So the key is marked first, and the
-/// waiting time begins when the time has gone on. Cut off before that, the key is refused and stays.
+/// The cluster advances its time only while something depends on it, so the current value may be arbitrarily stale. The key is therefore marked first, and the waiting period starts once the time has advanced. If interrupted before that, the key stays disabled and is not deleted.
 pub async fn delete_after(store: &dyn KeyringStore, id: &str, wait: Duration) -> Result<(), KeyError> {
     delete(store, id, wait, CLUSTER_TIME_TIMEOUT.scaled()).await
 }
@@ -69,7 +68,7 @@ mod tests {
     use std::sync::Arc;
     use tenfour_metadata_client::api::Config;
 
-    /// A cluster that says these times, one after the other, and the last one from then on.
+    /// A store that reports the given cluster times in turn, and then repeats the last.
     struct MockClockStore(MemoryStore, Mutex<Vec<Option<u64>>>);
 
     #[async_trait]
@@ -95,7 +94,7 @@ mod tests {
     #[tokio::test]
     async fn waiting_period_starts_after_cluster_time_advances() {
         let (wait, long) = (Duration::from_secs(100), Duration::from_secs(60));
-        // Nobody went by it for a year, or ever; and it stands still.
+        // Cluster time is stale, was never set, or does not advance.
         for (times, delete_at, timeout) in [
             (vec![Some(1000), Some(1000), Some(90_000)], Some(90_100), long),
             (vec![None, None, Some(5000), Some(6000)], Some(5100), long),

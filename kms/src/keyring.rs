@@ -1,7 +1,6 @@
-//! The cluster's own keys, as they are kept: a JSON document for each among IAM's, its key material sealed by a master key.
+//! The cluster's keyring: one JSON document per key, stored with the IAM documents, with its key material sealed by a master key.
 //!
-//! Everything here is decided over one version of the documents; [`super::home`] has it done. Fields may be added; what an older document lacks is
-//! empty.
+//! This module computes changes from one version of the documents; [`super::store`] commits them. Fields may be added, and take their defaults in older documents.
 
 use crate::KeyError;
 use crate::master::{MasterKey, MasterKeys};
@@ -13,81 +12,78 @@ use tenfour_encryption::{DataKey, WrappingKey};
 use tenfour_metadata_client::api::Config;
 use tenfour_types::SharedMap;
 
-/// The key that wraps the data keys of SSE-S3, and of SSE-KMS where a request names none. It is made when it is first needed.
+/// The key that wraps data keys for SSE-S3, and for SSE-KMS requests that name no key. Created on first use.
 pub const DEFAULT_KEY: &str = "default";
-/// In the place of the time at which a key goes for good: its waiting time has yet to begin.
+/// Placeholder deletion time of a key whose waiting period has not started yet.
 pub const DELETION_TIME_UNSET: u64 = u64::MAX;
-/// Longest id of a key.
+/// Maximum length of a key id.
 const ID_BYTES_MAX: usize = 128;
-/// Longest description, characters.
+/// Maximum length of a description.
 const DESCRIPTION_CHARS_MAX: usize = 8192;
-/// Most versions of a key's material: 50 years of a rotation each month.
+/// Maximum number of versions per key: 50 years of monthly rotation.
 const VERSIONS_MAX: usize = 600;
-/// What the names of the documents begin with.
+/// Prefix of the keyring's document names.
 const PREFIX: &str = "key/";
 
 /// Whether a key may be used.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum KeyState {
-    /// It may.
     #[default]
     Enabled,
-    /// Not until it is enabled again.
+    /// Unusable until it is enabled again.
     Disabled,
-    /// Nor then: it goes for good, unless somebody cancels that in time.
+    /// Unusable, and will be deleted permanently unless the deletion is cancelled in time.
     PendingDeletion,
 }
 
-/// A key of the keyring.
+/// A key in the keyring.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct RingKey {
-    /// Its id, by which requests name it.
+    /// The id by which requests name the key.
     pub id: String,
-    /// For people.
     pub description: String,
-    /// When it was made, seconds since 1970.
+    /// Creation time, in Unix seconds.
     pub created_s: u64,
-    /// Whether it may be used.
     pub state: KeyState,
-    /// When it goes for good, seconds since 1970, if it is to. By this name the metadata service sees that somebody goes by the cluster's time.
+    /// Scheduled deletion time, in Unix seconds. The metadata service looks for this field name to learn that cluster time is needed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub delete_at_s: Option<u64>,
-    /// With SSE-KMS it is for those alone whom a policy lets use it.
+    /// If set, using the key with SSE-KMS requires a policy that allows it.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub restricted: bool,
-    /// Its key material, the newest last: that wraps, all unwrap.
+    /// Key material, oldest first. The newest version wraps new data keys; all versions can unwrap.
     pub versions: Vec<KeyVersion>,
 }
 
-/// Key material of one rotation.
+/// One version of a key's material.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct KeyVersion {
-    /// Random: a key that was deleted and made again has others.
+    /// Random, so that a deleted and recreated key has different version ids.
     pub id: u32,
-    /// When it was made, seconds since 1970.
+    /// Creation time, in Unix seconds.
     pub created_s: u64,
-    /// The name of the master key that seals it.
+    /// Name of the master key that seals this version.
     pub master: String,
-    /// It, sealed, in hexadecimal digits.
+    /// The sealed key material, in hex.
     pub sealed: String,
 }
 
-/// All keys of one version of the documents.
+/// All keys in one version of the configuration.
 #[derive(Debug, Default)]
 pub struct Keyring {
     keys: BTreeMap<String, RingKey>,
-    /// Keys whose documents nobody here can read.
+    /// Ids of keys whose documents cannot be parsed.
     unreadable: BTreeSet<String>,
 }
 
-/// A change of the documents: by name, with `None` for one that goes.
+/// Document changes by name. `None` deletes the document.
 pub type DocumentChanges = Vec<(String, Option<String>)>;
 
 impl Keyring {
-    /// Those that this version of the documents has; read once for each.
+    /// Returns the configuration's keyring, which is parsed once per version.
     pub fn from_config(config: &Config) -> Arc<Self> {
         config.memo.get_or_init(|| Self::from_documents(&config.identities.documents))
     }
@@ -104,12 +100,12 @@ impl Keyring {
         ring
     }
 
-    /// All keys, by their ids.
+    /// Returns all keys, ordered by id.
     pub fn keys(&self) -> impl Iterator<Item = &RingKey> {
         self.keys.values()
     }
 
-    /// What operators may see of them.
+    /// Returns the keys' metadata for operators, without key material.
     pub fn as_json(&self) -> Value {
         let key = |key: &RingKey| {
             let delete_at_s = key.delete_at_s.filter(|at| *at != DELETION_TIME_UNSET);
@@ -118,12 +114,11 @@ impl Keyring {
         self.keys().map(key).collect()
     }
 
-    /// Ids whose documents cannot be read: those of a newer version, perhaps.
+    /// Returns the ids of keys whose documents cannot be parsed, perhaps because a newer release wrote them.
     pub fn unreadable(&self) -> impl Iterator<Item = &str> {
         self.unreadable.iter().map(String::as_str)
     }
 
-    /// The one of this id.
     pub fn find(&self, id: &str) -> Result<&RingKey, KeyError> {
         if self.unreadable.contains(id) {
             let reason = format!("this version of tenfour cannot parse the document of the key {id}");
@@ -132,13 +127,13 @@ impl Keyring {
         self.keys.get(id).ok_or_else(|| KeyError::NoSuchKey(id.to_owned()))
     }
 
-    /// The one of this id, if it may be used.
+    /// Returns the key with this id, if it is enabled.
     pub fn usable(&self, id: &str) -> Result<&RingKey, KeyError> {
         let key = self.find(id)?;
         if key.state == KeyState::Enabled { Ok(key) } else { Err(KeyError::Disabled(id.to_owned())) }
     }
 
-    /// The names of the master keys that seal the ring.
+    /// Returns the names of the master keys that seal the keyring.
     pub fn masters(&self) -> BTreeSet<&str> {
         self.versions().map(|version| version.master.as_str()).collect()
     }
@@ -147,8 +142,7 @@ impl Keyring {
         self.keys.values().flat_map(|key| &key.versions)
     }
 
-    /// The master key that seals new key material: the one that sealed the newest there is. So a master key that some gateways do not have yet seals
-    /// nothing before the ring is sealed anew.
+    /// Returns the master key for sealing new material: the one that sealed the newest existing version. A new master key, which some gateways may still lack, is thus not used until the keyring is resealed.
     fn sealing_key<'a>(&self, masters: &'a MasterKeys) -> Result<&'a MasterKey, KeyError> {
         let newest = self.versions().max_by_key(|version| version.created_s);
         match newest {
@@ -159,7 +153,7 @@ impl Keyring {
         }
     }
 
-    /// A new key.
+    /// Returns the changes that create a key.
     pub fn create(
         &self,
         masters: &MasterKeys,
@@ -182,14 +176,14 @@ impl Keyring {
         Ok(vec![key.document()])
     }
 
-    /// New material for a key: it wraps from now on, and what older material wrapped is still unwrapped.
+    /// Adds a new version to a key. It wraps from now on, and older versions can still unwrap.
     pub fn rotate(&self, masters: &MasterKeys, id: &str, now_s: u64) -> Result<DocumentChanges, KeyError> {
         let mut key = self.usable(id)?.clone();
         key.add_version(self.sealing_key(masters)?, now_s)?;
         Ok(vec![key.document()])
     }
 
-    /// Seals all key material by one of the master keys that is not sealed by it yet. The others have to be at hand.
+    /// Reseals all key material with `new_master`. The master keys that currently seal it must be in `masters`.
     pub fn reseal(&self, masters: &MasterKeys, new_master: &MasterKey) -> Result<DocumentChanges, KeyError> {
         if let Some(id) = self.unreadable().next() {
             return self.find(id).map(|_| Vec::new());
@@ -209,12 +203,12 @@ impl Keyring {
         Ok(changed)
     }
 
-    /// The same key with another state, description or end.
+    /// Returns the change that stores an updated key.
     pub fn put(&self, key: &RingKey) -> DocumentChanges {
         vec![key.document()]
     }
 
-    /// Removes the keys whose time has come.
+    /// Returns the changes that remove keys whose deletion time has passed.
     pub fn remove_overdue(&self, now_s: u64) -> DocumentChanges {
         let is_due = |key: &&RingKey| {
             key.state == KeyState::PendingDeletion
@@ -225,7 +219,6 @@ impl Keyring {
 }
 
 impl RingKey {
-    /// Changes what it says to people.
     pub fn set_description(&mut self, description: &str) -> Result<(), KeyError> {
         if description.chars().count() > DESCRIPTION_CHARS_MAX {
             let reason = format!("the description must be at most {DESCRIPTION_CHARS_MAX} characters");
@@ -239,22 +232,22 @@ impl RingKey {
         Self { state, delete_at_s, ..self.clone() }
     }
 
-    /// The key as one that is refused until somebody enables it.
+    /// Returns a disabled copy of the key.
     pub fn disabled(&self) -> Result<Self, KeyError> {
         self.check_not_pending_deletion().map(|()| self.with_state(KeyState::Disabled, None))
     }
 
-    /// The key as one that may be used.
+    /// Returns an enabled copy of the key.
     pub fn enabled(&self) -> Result<Self, KeyError> {
         self.check_not_pending_deletion().map(|()| self.with_state(KeyState::Enabled, None))
     }
 
-    /// The key as one that goes for good at that time, seconds since 1970.
+    /// Returns a copy that is pending deletion at `at_s`, in Unix seconds.
     pub fn scheduled_for_deletion(&self, at_s: u64) -> Result<Self, KeyError> {
         Ok(self.with_state(KeyState::PendingDeletion, Some(at_s)))
     }
 
-    /// The key as one that was to go and stays, disabled.
+    /// Returns a copy with its deletion cancelled. The key stays disabled.
     pub fn deletion_cancelled(&self) -> Result<Self, KeyError> {
         match self.state {
             KeyState::PendingDeletion => Ok(self.with_state(KeyState::Disabled, None)),
@@ -262,7 +255,7 @@ impl RingKey {
         }
     }
 
-    /// The key as one that only those may use whom a policy allows it, or anybody.
+    /// Returns a copy with the `restricted` flag set or cleared.
     pub fn restricted(&self, restricted: bool) -> Self {
         Self { restricted, ..self.clone() }
     }
@@ -277,7 +270,7 @@ impl RingKey {
         }
     }
 
-    /// Whether these master keys open all its key material.
+    /// Checks that `masters` can unseal all versions of the key.
     pub fn check(&self, masters: &MasterKeys) -> Result<(), KeyError> {
         self.versions.iter().try_for_each(|version| version.open(&self.id, masters).map(drop))
     }
@@ -297,13 +290,13 @@ impl RingKey {
         Ok(())
     }
 
-    /// What wraps data keys now, and its number.
+    /// Unseals the newest version, and returns its id and wrapping key.
     pub(super) fn newest(&self, masters: &MasterKeys) -> Result<(u32, WrappingKey), KeyError> {
         let version = self.versions.last().ok_or(KeyError::Damaged)?;
         Ok((version.id, WrappingKey::from_data_key(version.open(&self.id, masters)?)))
     }
 
-    /// What wrapped data keys under this number.
+    /// Unseals the version with this id.
     pub(super) fn version(&self, id: u32, masters: &MasterKeys) -> Result<WrappingKey, KeyError> {
         let version = self.versions.iter().find(|version| version.id == id);
         let version = version.ok_or_else(|| KeyError::NoSuchKey(self.id.clone()))?;

@@ -29,19 +29,19 @@ use tenfour_metadata_client::api::Config;
 use tenfour_types::{Encryption, EncryptionKind};
 use thiserror::Error;
 
-/// Begins what the keyring has wrapped; the number of the key material follows.
+/// First byte of a data key wrapped by the keyring. The key version id follows.
 const KEYRING_TAG: u8 = 1;
-/// Begins what a key that a service wraps has wrapped.
+/// First byte of a data key wrapped through a key service.
 const SERVICE_TAG: u8 = 2;
 
-/// The keys that a gateway is given, and where others are.
+/// A gateway's master keys and key services.
 #[derive(Clone, Debug)]
 pub struct KeysConfig {
-    /// What seals the cluster's keyring. None by default: then its keys can be neither used nor made.
+    /// The keys that seal the keyring. Empty by default, in which case keyring keys can be neither used nor created.
     pub masters: MasterKeys,
-    /// Services that have keys. None by default.
+    /// External key services. None by default.
     pub services: Vec<ServiceConfig>,
-    /// The region in which policies find the cluster's keys; `us-east-1` by default.
+    /// The region in the ARNs of keyring keys, as used in policies. Default `us-east-1`.
     pub region: String,
 }
 
@@ -52,21 +52,21 @@ impl Default for KeysConfig {
     }
 }
 
-/// How an object is to be encrypted, by its request or its bucket.
+/// The encryption that a request or its bucket specifies for an object.
 #[derive(Debug, Clone)]
 pub enum EncryptionRequest {
-    /// By the cluster's own key (SSE-S3).
+    /// SSE-S3, with the cluster's default key.
     S3,
-    /// By a key that is named, or the default one (SSE-KMS).
+    /// SSE-KMS, with a named key or the default key.
     Kms {
-        /// Its id or ARN.
+        /// The key's id or ARN.
         key_id: Option<String>,
-        /// The context, as the JSON that the client sent.
+        /// The encryption context, as the JSON that the client sent.
         context: Option<String>,
-        /// The bucket's setting, as clients are told it.
+        /// `BucketKeyEnabled`, as reported to clients.
         bucket_key: bool,
     },
-    /// By a key that comes with each request (SSE-C).
+    /// SSE-C, with a key sent in each request.
     Customer(CustomerKey),
 }
 
@@ -80,46 +80,40 @@ impl fmt::Debug for CustomerKey {
     }
 }
 
-/// Why there is no key. Nothing was stored or read.
+/// Why a key is unavailable. No object data was stored or read.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum KeyError {
-    /// The gateway was given no master key.
     #[error(
         "this gateway has no master key, so it cannot use or create the cluster's keys; set `master_key_file`"
     )]
     NoMasterKey,
-    /// It was given others than the one that seals what is needed.
     #[error(
         "this gateway does not have the master key {0} that seals this key; add it to the file named by `master_key_file`"
     )]
     WrongMasterKey(String),
-    /// Nobody has this key.
     #[error("the key {0} does not exist")]
     NoSuchKey(String),
-    /// It is there and may not be used.
     #[error("the key {0} is disabled")]
     Disabled(String),
     /// The key service does not allow the gateway to use the key.
     #[error("the key service denied access to the key: {0}")]
     Denied(String),
-    /// Who has the key does not answer, or not with a key.
+    /// The key's store or service is unreachable, or returned an invalid response.
     #[error("the key is temporarily unavailable: {0}")]
     Unavailable(String),
-    /// The client's key is not the one that the object was stored with.
     #[error("the object was encrypted with a different key")]
     WrongCustomerKey,
-    /// The object was stored with a key of its client, who has not sent it.
     #[error("the object was encrypted with a customer-provided key (SSE-C); send that key with the request")]
     CustomerKeyNeeded,
-    /// A wrapped key that its own key does not open.
+    /// A wrapped key failed authentication under the key that should have wrapped it.
     #[error("the wrapped key of the object is damaged")]
     Damaged,
-    /// A change of keys that cannot be made.
+    /// The requested key operation is invalid.
     #[error("{0}")]
     Rejected(String),
 }
 
-/// What wraps data keys. By default there is no master key: only clients' own keys can be used.
+/// Wraps and unwraps data keys. The default has no master key, so it supports only SSE-C.
 pub struct KeyManager {
     masters: MasterKeys,
     services: Services,
@@ -135,18 +129,18 @@ impl Default for KeyManager {
 }
 
 impl KeyManager {
-    /// By a master key, with a keyring of its own that is gone with this: for tests.
+    /// For tests: creates a manager with one master key and an in-memory keyring.
     pub fn new(master: &DataKey) -> Self {
         Self { masters: MasterKeys::single(master), ..Self::default() }
     }
 
-    /// Those of a cluster.
+    /// Creates a manager whose keyring is stored in the cluster's metadata.
     pub fn for_cluster(metadata: Metadata, config: KeysConfig) -> Result<Self, ServiceConfigError> {
         let KeysConfig { masters, services, region } = config;
         Ok(Self { masters, services: Services::new(&services)?, region, store: Arc::new(metadata) })
     }
 
-    /// What policies call the key that wraps an object's, where that is for those alone whom they let use it.
+    /// Returns the ARN of the key that wraps an object's data key, if that key is restricted by policy.
     pub fn restricted_key_arn(&self, config: &Config, encryption: &Encryption) -> Option<String> {
         let Encryption { kind, data_key, key_id, .. } = encryption;
         if *kind != EncryptionKind::Kms || data_key.first() != Some(&KEYRING_TAG) {
@@ -157,15 +151,15 @@ impl KeyManager {
         Some(format!("arn:aws:kms:{}:{ACCOUNT}:key/{}", self.region, key.id))
     }
 
-    /// Whether the key that wraps an object's is disabled, or about to be deleted.
+    /// Returns whether the key that wraps an object's data key is disabled or pending deletion.
     pub fn is_key_unusable(&self, config: &Config, encryption: &Encryption) -> bool {
         matches!(self.check_cached(config, encryption), Err(KeyError::Disabled(_)))
     }
 
-    /// Refuses a key of the keyring as [`KeyManager::unwrap_data_key`] does, and opens nothing: neither a master key is needed, nor a service asked.
+    /// Rejects an unusable keyring key as [`KeyManager::unwrap_data_key`] would, but without unwrapping, so it needs no master key or key service.
     pub async fn check(&self, config: &Config, encryption: &Encryption) -> Result<(), KeyError> {
         match self.check_cached(config, encryption) {
-            // It may be newer than what is known here.
+            // The key may be newer than the cached keyring.
             Err(KeyError::NoSuchKey(_)) => {
                 Keyring::from_config(&*self.store.latest().await?).usable(&encryption.key_id)?;
                 Ok(())
@@ -174,7 +168,7 @@ impl KeyManager {
         }
     }
 
-    /// The same, by what is known here.
+    /// Like `check`, using only the cached keyring.
     pub fn check_cached(&self, config: &Config, encryption: &Encryption) -> Result<(), KeyError> {
         let Encryption { kind, data_key, key_id, .. } = encryption;
         if *kind != EncryptionKind::Customer && data_key.first() == Some(&KEYRING_TAG) {
@@ -183,7 +177,7 @@ impl KeyManager {
         Ok(())
     }
 
-    /// A new data key, and what an object keeps of it.
+    /// Generates a data key, and returns it with the wrapped form that is stored with the object.
     pub async fn generate_data_key(
         &self,
         config: &Config,
@@ -206,7 +200,7 @@ impl KeyManager {
         Ok((key, encryption))
     }
 
-    /// The data key of an object that is there.
+    /// Unwraps the data key of an existing object.
     pub async fn unwrap_data_key(
         &self,
         config: &Config,
@@ -266,7 +260,7 @@ impl KeyManager {
             None => self.wrap_with_keyring(config, id, key, &bound_to).await?,
         };
         let (key_id, context) = (id.to_owned(), context.map(str::to_owned));
-        // Of SSE-S3, clients are told nothing.
+        // `BucketKeyEnabled` is not reported for SSE-S3.
         Ok(Encryption {
             kind,
             data_key,
@@ -276,8 +270,7 @@ impl KeyManager {
         })
     }
 
-    /// The key that a request names, and its service unless the keyring has it. What is known here of the keyring decides: a new key is known
-    /// everywhere before its maker hears of it, and each write would ask the metadata service else.
+    /// Resolves a key name to its id and, unless the keyring has it, its key service. Uses the cached keyring, to avoid a metadata query per write; a new key reaches all gateways before its creation is acknowledged.
     fn resolve_key<'a>(&'a self, config: &Config, key_name: &'a str) -> (&'a str, Option<ServiceKey<'a>>) {
         let id = id_of(key_name);
         if let Some(service_key) = self.services.find(key_name, id) {
@@ -305,7 +298,7 @@ impl KeyManager {
         Ok([&[KEYRING_TAG][..], &version.to_be_bytes(), &wrapping.wrap(key, associated_data)].concat())
     }
 
-    /// The key material of this number, which may be newer than what is known here.
+    /// Unseals a key version, refreshing the keyring if the version is newer than the cached one.
     async fn version(&self, config: &Config, id: &str, number: u32) -> Result<WrappingKey, KeyError> {
         let ring = self.ring_with(config, id).await?;
         match ring.usable(id)?.version(number, &self.masters) {
@@ -315,13 +308,13 @@ impl KeyManager {
         Keyring::from_config(&*self.store.latest().await?).usable(id)?.version(number, &self.masters)
     }
 
-    /// That of the request, or one that is newer.
+    /// Returns the keyring of `config` or of the store's cache, whichever is newer.
     fn cached_ring(&self, config: &Config) -> Arc<Keyring> {
         let known = self.store.cached();
         Keyring::from_config(if known.version > config.version { &known } else { config })
     }
 
-    /// A keyring that has this key: one that is known here, or the newest.
+    /// Returns a keyring that contains this key: the cached one if possible, otherwise the latest.
     async fn ring_with(&self, config: &Config, id: &str) -> Result<Arc<Keyring>, KeyError> {
         let ring = self.cached_ring(config);
         match ring.find(id) {
@@ -345,19 +338,19 @@ impl KeyManager {
     }
 }
 
-/// What this machine's clock shows, seconds since 1970.
+/// Returns this machine's clock, in Unix seconds.
 pub fn now_s() -> u64 {
     SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).map_or(0, |now| now.as_secs())
 }
 
-/// The id that a request means: it may name the key by an ARN.
+/// Extracts the key id from a key name, which may be an ARN or an alias.
 pub fn id_of(key_name: &str) -> &str {
     let last =
         if key_name.starts_with("arn:") { key_name.rsplit(':').next().unwrap_or(key_name) } else { key_name };
     last.strip_prefix("key/").or_else(|| last.strip_prefix("alias/")).unwrap_or(last)
 }
 
-/// What a wrapped key is bound to, so that it opens for nothing else.
+/// Returns the associated data of a wrapped key, so that it cannot be unwrapped in another context.
 fn associated_data(kind: EncryptionKind, key_id: &str, client_context: Option<&str>) -> Vec<u8> {
     let kind = match kind {
         EncryptionKind::S3 => "s3",

@@ -1,4 +1,4 @@
-//! What has to be done about keys as time passes: what was cached long enough is cleared, and keys are removed whose waiting time is over.
+//! Periodic key maintenance: clears expired cache entries, and removes keys whose waiting period has ended.
 
 use crate::keyring::Keyring;
 use crate::{KeyError, KeyManager, store};
@@ -7,29 +7,28 @@ use std::time::Duration;
 use tenfour_types::Scaled as _;
 use tokio::time::sleep;
 
-/// How often somebody looks.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(20);
 
-/// Whether the cluster's own keys can be opened here.
+/// Whether this gateway's master keys can unseal the keyring.
 enum MasterState {
     Usable,
-    /// There is no master key for so many keys.
+    /// No master key is configured. `keys` is the number of keys in the keyring.
     Missing {
         keys: usize,
     },
-    /// There are others than this one.
+    /// Master keys are configured, but not the one named `missing`.
     Wrong {
         missing: String,
     },
 }
 
 impl KeyManager {
-    /// Looks after them as long as somebody holds them.
+    /// Spawns the maintenance task, which ends when the manager is dropped.
     pub fn spawn_maintenance(self: &Arc<Self>) {
         tokio::spawn(run(Arc::downgrade(self)));
     }
 
-    /// Says in the log if the cluster's own cannot be used here.
+    /// Logs a message if this gateway cannot use the keyring.
     pub fn log_master_key_problems(&self) {
         match self.state() {
             MasterState::Missing { keys: 0 } => tracing::warn!(
@@ -56,7 +55,7 @@ impl KeyManager {
         missing.map_or(MasterState::Usable, |name| MasterState::Wrong { missing: name.to_owned() })
     }
 
-    /// Whether this gateway lacks a master key, and whether it has another one than the cluster's keys need: 1 or 0 each, with their names.
+    /// Returns two 0/1 gauges by name: whether the master key is missing, and whether it is the wrong one.
     pub fn master_key_metrics(&self) -> [(String, u64); 2] {
         let state = self.state();
         let is_missing = matches!(state, MasterState::Missing { .. });
@@ -65,7 +64,7 @@ impl KeyManager {
             .map(|(name, flag)| (name.to_owned(), flag.into()))
     }
 
-    /// Removes keys for good whose time has come. Any gateway may be the first.
+    /// Permanently removes keys whose deletion time has passed. Any gateway may do this.
     pub(super) async fn remove_overdue(&self) {
         match self.try_remove_overdue().await {
             Ok(false) => {}
@@ -78,7 +77,7 @@ impl KeyManager {
         }
     }
 
-    /// Whether there were any. What time it is the cluster says, and never this machine's own clock: what is deleted does not come back.
+    /// Returns whether any keys were overdue. Uses cluster time and never the local clock, because deletion is irreversible.
     async fn try_remove_overdue(&self) -> Result<bool, KeyError> {
         let overdue = |now_s| Keyring::from_config(&self.store.cached()).remove_overdue(now_s);
         if overdue(u64::MAX).is_empty() {

@@ -1,4 +1,4 @@
-//! The keys that seal the keyring. The cluster never stores them: its operators give them to each gateway.
+//! Master keys, which seal the keyring. The cluster never stores them; operators supply them to each gateway.
 
 use std::fmt;
 use tenfour_encryption::data_key::KEY_BYTES;
@@ -6,31 +6,29 @@ use tenfour_encryption::{DataKey, WrappingKey};
 use thiserror::Error;
 use zeroize::Zeroizing;
 
-/// Most master keys at once: two, while one is replaced, and room for those whose keyrings were restored.
+/// Maximum number of master keys. Rotation needs two; the rest allows for those of restored keyrings.
 const MASTER_KEYS_MAX: usize = 16;
 const NAME_CONTEXT: &str = "tenfour 2026 names of master keys v1";
-/// Enough that no two keys of a cluster share a name, and nothing that helps to guess one.
+/// Long enough to avoid name collisions within a cluster, and too short to help guess a key.
 const NAME_BYTES: usize = 6;
 
-/// A text that holds no master keys. What it holds is not said.
+/// Why master keys could not be parsed. The error never includes the input.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum MasterKeyError {
-    /// Of its words, counted from 1.
+    /// The word at this 1-based position is not a valid key.
     #[error("key {0} is not 64 hexadecimal digits; generate one with `openssl rand -hex 32`")]
     NotAKey(usize),
-    /// It has none.
     #[error("it contains no key; generate one with `openssl rand -hex 32`")]
     Empty,
-    /// More than anybody needs.
     #[error("it contains more than {MASTER_KEYS_MAX} keys")]
     TooMany,
 }
 
-/// Master keys, in the order in which they were given. None, by default.
+/// The configured master keys, in their given order. Empty by default.
 #[derive(Clone, Default)]
 pub struct MasterKeys(Vec<MasterKey>);
 
-/// One, and the name by which the keyring knows it.
+/// A master key, and the name under which the keyring records it.
 #[derive(Clone)]
 pub struct MasterKey {
     name: String,
@@ -38,7 +36,7 @@ pub struct MasterKey {
 }
 
 impl MasterKeys {
-    /// A key a line, as 64 hexadecimal digits; spaces and commas part them as well.
+    /// Parses keys of 64 hexadecimal digits each, separated by whitespace or commas.
     pub fn parse(text: &str) -> Result<Self, MasterKeyError> {
         let is_separator = |next: char| next.is_whitespace() || next == ',' || next == '\u{feff}';
         let mut keys = Vec::new();
@@ -54,22 +52,18 @@ impl MasterKeys {
         }
     }
 
-    /// Just this one.
     pub fn single(key: &DataKey) -> Self {
         Self(vec![MasterKey::new(key)])
     }
 
-    /// Whether there is none.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// The one of this name.
     pub fn find(&self, name: &str) -> Option<&MasterKey> {
         self.0.iter().find(|key| key.name == name)
     }
 
-    /// All of them.
     pub fn iter(&self) -> impl DoubleEndedIterator<Item = &MasterKey> {
         self.0.iter()
     }
@@ -81,12 +75,11 @@ impl MasterKey {
         Self { name: hex::encode(&digest[..NAME_BYTES]), key: WrappingKey::from_data_key(key.clone()) }
     }
 
-    /// By which the keyring and people know it; it says nothing of the key.
+    /// Returns the key's public name, which reveals nothing about the key.
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// Seals with it.
     pub(super) fn key(&self) -> &WrappingKey {
         &self.key
     }

@@ -1,4 +1,4 @@
-//! Where the keyring's documents are, and how they are changed: decided over the newest version, and done if it still is the newest.
+//! Storage for the keyring's documents. Changes use optimistic concurrency: each is computed from the latest revision, and committed only if that is still the latest.
 
 use crate::keyring::{DocumentChanges, Keyring};
 use crate::{KeyError, now_s};
@@ -10,26 +10,26 @@ use tenfour_metadata_client::api::cluster::{Identities, IdentityChange};
 use tenfour_metadata_client::api::{ClusterCommand, ClusterRejection, Config, IndexQuery, IndexResponse};
 use tenfour_types::ConfigVersion;
 
-/// So often a change is decided anew when others were faster.
+/// Maximum number of attempts when a change conflicts with others.
 const ATTEMPTS_MAX: usize = 10;
 
-/// Has the documents.
+/// Stores the keyring's documents.
 #[async_trait]
 pub trait KeyringStore: Send + Sync {
-    /// The newest version that is known here.
+    /// Returns the locally cached configuration.
     fn cached(&self) -> Arc<Config>;
 
-    /// The newest version that there is.
+    /// Fetches the latest configuration.
     async fn latest(&self) -> Result<Arc<Config>, KeyError>;
 
-    /// What time it is by most machines of the cluster, seconds since 1970; `None` while they do not say.
+    /// Returns the cluster time, as agreed by a majority of machines, in Unix seconds. `None` if it is not known yet.
     async fn time_s(&self) -> Result<Option<u64>, KeyError>;
 
-    /// Changes documents that still are of this revision; false when they are not. Returns when the change is in force everywhere.
+    /// Applies the changes if the documents are still at `revision`, and otherwise returns false. Returns once the change is in effect on all gateways.
     async fn change(&self, revision: u64, documents: DocumentChanges) -> Result<bool, KeyError>;
 }
 
-/// Changes the keyring as it is now. Nothing is done where nothing is to be changed.
+/// Applies the changes that `decide` computes from the latest keyring, retrying on conflicts. An empty change is not submitted.
 pub async fn change(
     store: &dyn KeyringStore,
     decide: impl Fn(&Keyring) -> Result<DocumentChanges, KeyError> + Send,
@@ -74,7 +74,7 @@ impl KeyringStore for Metadata {
     }
 }
 
-/// Documents that are kept nowhere else, and gone with this.
+/// An in-memory store, whose documents are lost when it is dropped.
 #[derive(Default)]
 pub struct MemoryStore(Mutex<Arc<Config>>);
 

@@ -1,4 +1,4 @@
-//! What keys promise, over a keyring in memory.
+//! Tests of key management, with an in-memory keyring.
 
 use crate::keyring::{DEFAULT_KEY, DocumentChanges, KeyState, Keyring};
 use crate::master::MasterKeys;
@@ -9,7 +9,7 @@ use async_trait::async_trait;
 const OLD: &str = "0101010101010101010101010101010101010101010101010101010101010101";
 const NEW: &str = "0202020202020202020202020202020202020202020202020202020202020202";
 
-/// Gateways with these master keys, over one keyring.
+/// Creates key managers that share one keyring, each with the given master keys.
 fn gateways<const N: usize>(masters: [&str; N]) -> [KeyManager; N] {
     let store = Arc::<MemoryStore>::default();
     let keys = |text: &str| {
@@ -120,7 +120,7 @@ async fn disabled_pending_and_deleted_keys_are_rejected() {
     );
 }
 
-/// The keyring as another gateway sees it, which may know an older one, and is told another time or none.
+/// A view of the keyring with a stale cache and a fixed or unknown cluster time.
 struct StaleStore {
     inner: Arc<dyn KeyringStore>,
     cached: Arc<Config>,
@@ -186,7 +186,7 @@ async fn master_key_rotates_during_rolling_restart() {
     let both = format!("{OLD}\n{NEW}");
     let [old, changing, new] = gateways([OLD, &both, NEW]);
     let (_, first) = old.generate(&EncryptionRequest::S3).await.unwrap();
-    // Who knows both already seals by the one that all know.
+    // A gateway that has both master keys still seals with the old one, which all gateways have.
     change(&*changing.store, |ring| ring.create(&changing.masters, "b", "", 2)).await.unwrap();
     let (_, second) = old.generate(&kms(Some("b"), None)).await.unwrap();
     let new_master = changing.masters.iter().next_back().unwrap();

@@ -1,7 +1,6 @@
-//! Commits and linearizable reads through the handle, against three replicas over loopback TCP with real flushes.
+//! Benchmarks commits and linearizable reads through the client, against three replicas over loopback TCP with real flushes.
 //!
-//! `cargo bench -p tenfour-metadata` (or `--profile release`): for 1, 16 and 64 callers at once, operations a second, median
-//! latency, and CPU per operation of everything together: the caller, and all three replicas.
+//! Run with `cargo bench -p tenfour-metadata` (or `--profile release`). For 1, 16 and 64 concurrent callers, it prints operations per second, median latency, and the total CPU time per operation of the caller and all three replicas.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -101,7 +100,7 @@ struct Caller {
 }
 
 impl Caller {
-    /// A PUT of 4 KiB: one stripe, one object.
+    /// Commits a 4 KiB PUT: one stripe and one object.
     async fn commit(self: Arc<Self>, caller: usize, round: u64) {
         let key = ObjectKey::new(&format!("caller-{caller}/object-{}", round % 64)).expect("valid key");
         let group = self.metadata.group_of(self.bucket, &key);

@@ -1,8 +1,6 @@
-//! What must hold of any bytes that a peer sends or a disk holds: the fuzz targets of this crate, which plain tests replay over
-//! `fuzz/corpus`. Those of the state machine are in `state/fuzz.rs`.
+//! Fuzz targets for bytes from peers and disks, which regular tests replay over `fuzz/corpus`. The state machine's are in `state/fuzz.rs`.
 //!
-//! Each function takes any bytes, panics where a promise is broken, and returns whether they were what it decodes. Where a checksum
-//! would keep everything out, the bytes are also tried with a good one.
+//! Each function takes arbitrary bytes, panics if an invariant is violated, and returns whether the input was valid. Where a checksum would reject almost all input, the bytes are also tried with a valid one.
 
 pub use crate::state::fuzz::{cluster_commands, index_commands, rows};
 
@@ -29,7 +27,7 @@ use tenfour_types::limits::MESSAGE_BYTES_MAX;
 use tenfour_types::shard_service::TargetStatus;
 use tenfour_types::{ClusterId, ConfigVersion, Epoch, Wire};
 
-/// Frames on a connection: however the bytes are cut, the same frames come, and each is written as it was read.
+/// A stream yields the same frames however it is split, and each frame re-encodes to its original bytes.
 pub fn frames(bytes: &[u8]) -> bool {
     let Some((&cut, stream)) = bytes.split_first() else { return false };
     let (whole, taken) = take_frames(stream, stream.len());
@@ -39,7 +37,7 @@ pub fn frames(bytes: &[u8]) -> bool {
     !whole.is_empty()
 }
 
-/// The frames of a stream that comes in two pieces, each as it would be written, and how many bytes they took.
+/// Parses a stream that arrives in two chunks. Returns the re-encoded frames and their total size.
 fn take_frames(stream: &[u8], cut: usize) -> (Vec<Vec<u8>>, usize) {
     let mut frames = Vec::new();
     let mut buffer = BytesMut::new();
@@ -47,7 +45,7 @@ fn take_frames(stream: &[u8], cut: usize) -> (Vec<Vec<u8>>, usize) {
     let mut chunks = [first, second].into_iter();
     loop {
         match take_frame(&mut buffer, MESSAGE_BYTES_MAX) {
-            // A stream ends with the first frame that is none.
+            // The first invalid frame ends the stream.
             Err(_) => break,
             Ok(None) => match chunks.next() {
                 Some(chunk) => buffer.extend_from_slice(chunk),
@@ -68,7 +66,7 @@ fn take_frames(stream: &[u8], cut: usize) -> (Vec<Vec<u8>>, usize) {
     (frames, taken)
 }
 
-/// What a peer says of itself while it proves the key.
+/// The hello that a peer sends during the handshake.
 pub fn hello(bytes: &[u8]) -> bool {
     let ours = Hello::new(ClusterId([9; 16]), Role::Client);
     let Ok(theirs) = ours.check(bytes) else { return false };
@@ -77,7 +75,7 @@ pub fn hello(bytes: &[u8]) -> bool {
     true
 }
 
-/// Bodies of frames, rows of the log, and what a log entry carries; the first byte says which.
+/// Frame bodies, log rows and entry payloads; the first byte selects the type.
 pub fn messages(bytes: &[u8]) -> bool {
     let kinds: [fn(&[u8]) -> bool; 20] = [
         round_trips::<Envelope<IndexCommand>>,
@@ -105,7 +103,7 @@ pub fn messages(bytes: &[u8]) -> bool {
     kinds.get(usize::from(*kind)).is_some_and(|check| check(body))
 }
 
-/// What decodes encodes, in no more bytes, and to the same again.
+/// A decoded value must re-encode to no more bytes, and that encoding must be stable.
 fn round_trips<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> bool {
     let Ok((value, [])) = postcard::take_from_bytes::<T>(bytes) else { return false };
     let name = std::any::type_name::<T>();
@@ -117,7 +115,7 @@ fn round_trips<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> bool {
     true
 }
 
-/// Envelopes of a log entry: a batch that is read to its end is built again from what was in it.
+/// A batch of envelopes that decodes completely must be rebuilt identically from them.
 fn batch(bytes: &[u8]) -> bool {
     let Ok((batch, [])) = postcard::take_from_bytes::<Batch>(bytes) else { return false };
     let envelopes: Result<Vec<_>, _> = batch.envelopes().collect();
@@ -129,7 +127,7 @@ fn batch(bytes: &[u8]) -> bool {
     true
 }
 
-/// The note of how far the log was durable.
+/// The mark that records how far the log is durable.
 pub fn marks(bytes: &[u8]) -> bool {
     let read = |block: &[u8]| {
         mark::decode(block).is_some_and(|groups| {
@@ -141,7 +139,7 @@ pub fn marks(bytes: &[u8]) -> bool {
     read(&mark::with_checksum(bytes)) | read(bytes)
 }
 
-/// fjall's journal: what is cut off begins at a batch, and nothing more is cut off what was kept.
+/// fjall's journal must be truncated at a batch boundary, and truncation must be idempotent.
 pub fn journal(bytes: &[u8]) -> bool {
     let intact = |bytes: &[u8]| intact_bytes(bytes).ok().and_then(|intact| usize::try_from(intact).ok());
     let kept = intact(bytes).unwrap_or(usize::MAX);
@@ -150,7 +148,7 @@ pub fn journal(bytes: &[u8]) -> bool {
     kept > 0
 }
 
-/// A snapshot on its way in: as it is, and as the rows of a stream that is otherwise good.
+/// An incoming snapshot: the raw input, and the input as the rows of an otherwise valid stream.
 pub fn snapshot(bytes: &[u8]) -> bool {
     installs(&snapshot_of_rows(bytes)) | installs(bytes)
 }
@@ -173,7 +171,7 @@ fn installs(stream: &[u8]) -> bool {
     true
 }
 
-/// What incremental backups are made of; the first byte says which: notes of changed keys, an increment, or a catalogue.
+/// Formats of incremental backups. The first byte selects change log records, an increment, or a catalogue.
 pub fn increments(bytes: &[u8]) -> bool {
     let Some((&which, bytes)) = bytes.split_first() else { return false };
     match which % 3 {
@@ -200,7 +198,7 @@ pub fn increments(bytes: &[u8]) -> bool {
     }
 }
 
-/// Bytes of a stream up to its end: what follows is not looked at.
+/// Returns the length of a snapshot stream, ignoring trailing bytes.
 fn stream_bytes(stream: &[u8]) -> u64 {
     let mut at = 16;
     loop {
@@ -227,7 +225,7 @@ fn count(store: &MemoryStore) -> u64 {
     rows
 }
 
-/// A stream with one chunk of these bytes, whatever they are.
+/// Builds a valid stream around one arbitrary chunk.
 fn snapshot_of_rows(chunk: &[u8]) -> Vec<u8> {
     let mut hasher = blake3::Hasher::new();
     let mut out = Vec::new();
@@ -248,7 +246,7 @@ fn snapshot_of_rows(chunk: &[u8]) -> Vec<u8> {
     out
 }
 
-/// The rows of a chunk, as far as their lengths make sense.
+/// Counts the rows of a chunk, up to the first invalid length.
 fn rows_in(mut chunk: &[u8]) -> u64 {
     let mut rows = 0;
     while let Some((head, rest)) = chunk.split_first_chunk::<9>() {
@@ -346,7 +344,7 @@ mod tests {
         postcard::to_extend(value, vec![kind]).unwrap()
     }
 
-    /// What is said of versions of objects.
+    /// Seed messages about object versions.
     fn version_messages() -> Vec<(&'static str, Vec<u8>)> {
         let Envelope { id, config, .. } = envelope();
         let (bucket, key) = (BucketId(3), ObjectKey::new("photos/ä").unwrap());

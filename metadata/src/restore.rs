@@ -1,12 +1,8 @@
-//! Founds the replicas of the metadata service again while none of them runs, from a backup or from the one replica that is left.
+//! Rebuilds the replicas of a stopped metadata service, from a backup or from a surviving replica.
 //!
-//! Every replica that is built gets a whole copy: the first one's is read from there and made a state to go on from, the others are copies of it. Those
-//! that are not built are members whose stores were lost: they join the others when they start with empty folders, as any such replica does.
-//! They are built beside their places, under another name, and put there when all are whole ([`Restored::publish`]): a restoration that was cut off is
-//! started over, or taken up where only that last step was left. Invariant: no folder that holds a replica is ever written to, and until all are
-//! whole, whatever is in their places stays there.
+//! Each rebuilt replica gets a full copy: the first is loaded from the source and prepared for restart, and the others are copied from it. Replicas that are not rebuilt count as members with lost stores, and rejoin when they start with empty directories. Replicas are built in staging directories, and installed when all are complete ([`Restored::publish`]). An interrupted restore starts over, or resumes if only the installation was left. Invariant: a directory that holds a replica is never written to, and existing contents stay in place until all new replicas are complete.
 //!
-//! The cluster keeps its id. The replicas are other lives of their ids, so that none of the old ones, should it turn up, is let in.
+//! The cluster keeps its id. The replicas get new incarnations, so that no old replica is accepted if it comes back.
 
 mod compare;
 mod load;
@@ -33,76 +29,56 @@ use tenfour_metadata_client::backup::{Chain, StoredShard, UsedIds};
 use tenfour_types::{ClusterId, HostPort, MetaGroupId};
 use thiserror::Error;
 
-/// In the mark of what was not restored from a backup.
+/// Included in the marker of a restore from a replica rather than a backup.
 const FROM_REPLICA_SUFFIX: &str = " of a replica";
-/// Said of a place where there is neither the replica nor what was built for it: in a mount point it is built inside, else beside the folder.
+/// Error text for a location with neither the replica nor its staging directory. That directory is inside a mount point, but next to an ordinary directory.
 const STAGING_MISSING: &str = "its staging directory is missing: a disk may have been mounted or unmounted there during the restore. Nothing was installed. Run the command again";
 
-/// Where a replica is to be.
+/// The address and directory of a replica to restore.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ReplicaLocation {
-    /// Where it will listen.
     pub address: HostPort,
-    /// Its folder: there is none, or it is empty.
+    /// Must be missing or empty.
     pub dir: PathBuf,
 }
 
-/// Why nothing was restored.
+/// Why a restore failed.
 #[derive(Debug, Error)]
 pub enum RestoreError {
-    /// There is something that might be needed.
+    /// The directory holds data that might still be needed.
     #[error("{} already contains a replica of the metadata service; it was not modified", .0.display())]
     Occupied(PathBuf),
-    /// The backup, or the disks that it is read from.
+    /// Reading the backup failed.
     #[error("failed to restore the backup of group {group}: {error}")]
-    Backup {
-        /// Which group.
-        group: u16,
-        /// What is wrong.
-        error: TableError,
-    },
+    Backup { group: u16, error: TableError },
     /// There is no replica of this cluster.
     #[error("{} does not contain a metadata replica of this cluster", .0.display())]
     NoReplica(PathBuf),
-    /// The replica that was left.
+    /// Reading the surviving replica failed.
     #[error("failed to recover group {group} from the replica: {error}. Restore a backup instead")]
-    Survivor {
-        /// Which group.
-        group: u16,
-        /// What is wrong.
-        error: TableError,
-    },
-    /// The groups of the replica that was left are not of one time.
+    Survivor { group: u16, error: TableError },
+    /// The surviving replica's groups are not from the same point in time.
     #[error(
         "the replica was still catching up: its copy of group {0} is inconsistent with the other groups. Restore a backup instead"
     )]
     Behind(MetaGroupId),
-    /// The log store, old or new.
+    /// An error in the old or new log store.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// The new identity.
     #[error(transparent)]
     Identity(#[from] IdentityError),
-    /// The folders.
     #[error("{}: {error}", dir.display())]
-    Directory {
-        /// Which.
-        dir: PathBuf,
-        /// What happened.
-        error: io::Error,
-    },
+    Directory { dir: PathBuf, error: io::Error },
 }
 
-/// The state that the replicas are founded with.
+/// The source of the restored state.
 pub enum RestoreFrom<'a> {
-    /// A backup's.
     Backup {
-        /// It, and those that it follows on.
+        /// The backup and those that it builds on.
         chain: &'a Chain,
-        /// Reads them.
+        /// Opens the backups' parts.
         open: &'a mut OpenPart<'a>,
     },
-    /// That of the replica that is left.
     Replica(&'a Survivor),
 }
 
@@ -114,7 +90,7 @@ impl RestoreFrom<'_> {
         }
     }
 
-    /// Of a replica those with which it began: what has come by splits since is added as its group 0 knows it.
+    /// For a replica, this is the initial number of groups. Groups created by later splits are added from its group 0.
     fn index_groups(&self) -> u16 {
         match self {
             Self::Backup { chain, .. } => chain.newest().catalogue.parts.len().saturating_sub(1) as u16,
@@ -123,21 +99,20 @@ impl RestoreFrom<'_> {
     }
 }
 
-/// What a restoration is made of.
+/// The inputs of a restore.
 pub struct RestoreInput<'a, 's> {
-    /// The state.
     pub state: RestoreFrom<'s>,
-    /// The other replicas, by number, which join when they start with empty folders.
+    /// The replicas that are not rebuilt, by id. They join when they start with empty directories.
     pub others: &'a BTreeMap<u64, HostPort>,
-    /// What was in use when everything stopped.
+    /// The ids that were in use when the cluster stopped.
     pub in_use: &'a UsedIds,
-    /// All shards that the disks hold, in the order of their stripes; `None`: the state is not held against them.
+    /// All shards on the disks, in stripe order. `None` skips the comparison.
     pub shards: Option<&'a mut dyn Iterator<Item = StoredShard>>,
-    /// Told of each stripe that the restored table and the disks do not agree on.
+    /// Called for each stripe on which the restored table and the disks disagree.
     pub on_mismatch: &'a mut dyn FnMut(Mismatch),
 }
 
-/// Replicas that are whole, beside their places.
+/// Complete replicas in their staging directories.
 #[must_use]
 #[derive(Debug)]
 pub struct Restored {
@@ -146,18 +121,18 @@ pub struct Restored {
 }
 
 impl Restored {
-    /// Whether they were made from the replica that was left, not from a backup.
+    /// Whether the source was a surviving replica rather than a backup.
     pub fn is_from_replica(&self) -> bool {
         self.marker.contains(FROM_REPLICA_SUFFIX)
     }
 
-    /// When all of them were whole, milliseconds since 1970: what the cluster has done since, if it went on without them, they do not know.
+    /// Returns when staging completed, in milliseconds since the Unix epoch. The staged replicas lack anything that the cluster has done since.
     pub fn completed_ms(&self) -> Result<u64, RestoreError> {
         let unpublished = self.unpublished()?;
         unpublished.first().map_or(Ok(0), |location| marker_time_ms(&staging_dir(&location.dir)))
     }
 
-    /// Folders in which something is that has to be moved away first.
+    /// Returns the target directories whose contents must be moved away first.
     pub fn occupied_dirs(&self) -> Result<Vec<&Path>, RestoreError> {
         let mut found = Vec::new();
         for ReplicaLocation { dir, .. } in self.unpublished()? {
@@ -168,17 +143,17 @@ impl Restored {
         Ok(found)
     }
 
-    /// Moves that away, under a name with this time, and says where it is now.
+    /// Moves the contents of `dir` aside under a name that includes `seconds`, and returns the new path.
     pub fn move_aside(&self, dir: &Path, seconds: u64) -> Result<PathBuf, RestoreError> {
         ReplicaDir::new(dir).move_aside(seconds)
     }
 
-    /// Puts the replicas into their places, one after the other.
+    /// Installs the staged replicas one at a time.
     pub fn publish(self) -> Result<(), RestoreError> {
         self.unpublished()?.into_iter().try_for_each(|location| ReplicaDir::new(&location.dir).install())
     }
 
-    /// The places of those that are not there yet.
+    /// Returns the locations whose replicas are not installed yet.
     fn unpublished(&self) -> Result<Vec<&ReplicaLocation>, RestoreError> {
         let mut unpublished = Vec::new();
         for location in self.locations.values() {
@@ -192,18 +167,18 @@ impl Restored {
     }
 }
 
-/// A restoration that was cut off when all replicas were whole.
+/// Returns a restore that was interrupted after staging had completed, if there is one.
 pub fn resume(locations: &BTreeMap<u64, ReplicaLocation>) -> Result<Option<Restored>, RestoreError> {
     Ok(unfinished_marker(locations)?.map(|marker| Restored { locations: locations.clone(), marker }))
 }
 
-/// Builds all replicas beside their places. Blocks; to be called on a thread of a tokio runtime that may.
+/// Builds all replicas in their staging directories. Must be called on a blocking thread of a tokio runtime.
 pub fn restore(
     locations: &BTreeMap<u64, ReplicaLocation>,
     source: RestoreInput<'_, '_>,
 ) -> Result<(Restored, Comparison), RestoreError> {
     let RestoreInput { mut state, others, in_use, shards, on_mismatch } = source;
-    // Each is finished where it was begun, whatever is mounted meanwhile.
+    // Resolve the staging directories once, in case mounts change meanwhile.
     let staging_dirs: Vec<PathBuf> = locations.values().map(|location| staging_dir(&location.dir)).collect();
     for (ReplicaLocation { dir, .. }, staged) in locations.values().zip(&staging_dirs) {
         remove(staged)?;
@@ -215,7 +190,7 @@ pub fn restore(
         .iter()
         .chain(built)
         .map(|(id, address)| {
-            // One that is not built is another life of its id than any that there was: its store is lost.
+            // Replicas that are not rebuilt get a new incarnation too, which marks their stores as lost.
             let replica = Replica { address: address.to_string(), incarnation: rand::random() };
             (*id, replica)
         })
@@ -244,7 +219,7 @@ pub fn restore(
     Ok((Restored { locations: locations.clone(), marker }, comparison))
 }
 
-/// The mark of a restoration that had all replicas whole and was cut off while it put them into their places.
+/// Returns the marker of a restore that was interrupted while installing its complete replicas.
 fn unfinished_marker(locations: &BTreeMap<u64, ReplicaLocation>) -> Result<Option<String>, RestoreError> {
     let (mut markers, mut is_left) = (Vec::new(), false);
     for location in locations.values() {
@@ -264,25 +239,24 @@ fn staging_dir(dir: &Path) -> PathBuf {
     ReplicaDir::new(dir).staging_dir()
 }
 
-/// Whether the folder of a replica waits for the rest of a restoration that was cut off.
+/// Whether an interrupted restore has left a staging directory for `dir`.
 pub fn is_unfinished(dir: &Path) -> bool {
     staging_dir(dir).exists()
 }
 
-/// Whether a replica can be put there: there is no such folder, or an empty one.
+/// Whether `dir` is missing or empty.
 pub fn is_vacant(dir: &Path) -> Result<bool, RestoreError> {
     ReplicaDir::new(dir).is_vacant()
 }
 
-/// Whether a replica's folder is vacant, or holds a store in which no group ever began: replicas that were started after all of them had lost
-/// theirs leave such ones behind. Blocks.
+/// Whether `dir` is vacant, or holds a store in which no group ever started. Replicas that start after all stores were lost leave such stores behind. Blocks.
 pub fn is_uninitialised(dir: &Path) -> Result<bool, RestoreError> {
     let log = dir.join("log");
     let Some(identity) = Identity::peek(dir).filter(|_| log.join("db").exists()) else {
         return is_vacant(dir);
     };
     let database = Database::open(&log)?;
-    // One that is damaged may look unused.
+    // A damaged store may look unused.
     identity.check_store(dir, &database)?;
     Ok(database.is_unused()?)
 }

@@ -1,9 +1,8 @@
-//! Durable appends and verified reads of one target on a real disk: rates, flushes, CPU.
+//! Benchmarks durable appends and verified reads on one target with a real disk: rates, flushes and CPU time.
 //!
-//! `cargo bench -p tenfour-node --bench store -- [FOLDER]` (default: the temporary folder). Every append is acknowledged after a real
-//! `fdatasync`; CPU is the whole process's, the making of headers and their verification on arrival included.
+//! Run with `cargo bench -p tenfour-node --bench store -- [FOLDER]` (default: the temporary directory). Every append is acknowledged after a real `fdatasync`. CPU time covers the whole process, including building and verifying headers.
 
-#![allow(clippy::unwrap_used)] // A bench stops at the first surprise.
+#![allow(clippy::unwrap_used)] // A benchmark stops at the first error.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -82,7 +81,7 @@ fn appends(target: &Target<AlignedBuffer>, payload_bytes: usize, count: u64, dep
     keys
 }
 
-/// Memory that can be used for another record.
+/// A buffer that can be reused for another record.
 struct FreeBuffer(AlignedBuffer);
 
 fn append(
@@ -123,7 +122,7 @@ fn reads(target: &Target<AlignedBuffer>, keys: &[ShardKey], bytes: usize, depth:
     for number in 0..count {
         let memory = finished.recv().unwrap();
         let done = done.clone();
-        // A stride that is prime to every count: not the order in which they were written.
+        // Use a stride coprime to every count, so that reads are not in write order.
         let key = keys[(number as usize * 7919) % keys.len()];
         target.fetch(
             FetchRange { key, offset: 0, bytes: bytes as u32 },

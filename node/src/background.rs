@@ -1,9 +1,9 @@
-//! Work in the background: it ends with whoever holds it, in the middle of whatever it does.
+//! Background tasks that are aborted when their handle is dropped.
 
 use std::future::Future;
 use tokio::task::{JoinError, JoinHandle};
 
-/// A task that is held.
+/// A task that is aborted on drop, at any await point.
 pub(crate) struct BackgroundTask<T = ()>(JoinHandle<T>);
 
 impl<T: Send + 'static> BackgroundTask<T> {
@@ -11,7 +11,7 @@ impl<T: Send + 'static> BackgroundTask<T> {
         Self(tokio::spawn(work))
     }
 
-    /// What came of it; asked for once.
+    /// Waits for the task's result. Must not be called again once it has returned.
     pub(crate) async fn join(&mut self) -> Result<T, JoinError> {
         (&mut self.0).await
     }

@@ -1,7 +1,6 @@
-//! Removes from the disks what is left of old metadata backups: those that a later one has overtaken, whole or not.
+//! Deletes the shards of obsolete metadata backups, complete or not, that a later backup has superseded.
 //!
-//! Which are kept, group 0 says. What it has not heard of is newer, or of another life of the cluster, and stays: nothing is ever
-//! deleted here because something is not known. Of a state that was restored, and that no operator has confirmed yet, only what it began itself goes.
+//! Group 0 decides which backups are retained. A backup that it does not know is newer, or from another incarnation of the cluster, and is kept: nothing is deleted for being unknown. After a restore that no operator has confirmed yet, only backups started by the restored state are deleted.
 
 use crate::Targets;
 use crate::background::BackgroundTask;
@@ -17,12 +16,11 @@ use tenfour_types::{Digest, Scaled, ShardIndex, TargetId};
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-/// How often a node looks.
 const POLL_INTERVAL: Duration = Duration::from_secs(60);
-/// Copies that are looked at, and buried, together.
+/// Number of copies scanned and deleted per batch.
 const BATCH_COPIES: usize = 1024;
 
-/// Removes old backups for as long as it is held.
+/// Deletes obsolete backups in the background until dropped.
 pub struct BackupRetention {
     _task: BackgroundTask,
 }
@@ -49,7 +47,7 @@ impl BackupRetention {
     }
 }
 
-/// The backups as group 0 knows them now. Below level 3 all are full, and one is taken at a time.
+/// Fetches the backup list from group 0. Below level 3, all backups are full and run one at a time.
 async fn known_backups(metadata: &Metadata) -> Option<BackupSeries> {
     match metadata.cluster_query(ClusterQuery::BackupSeries).await {
         Ok(ClusterResponse::BackupSeries(series)) => Some(series),
@@ -63,10 +61,10 @@ async fn known_backups(metadata: &Metadata) -> Option<BackupSeries> {
     }
 }
 
-/// What is under way, on each target for itself: a disk that hangs keeps no other from it.
+/// Removal tasks in progress, one per target, so that a hung disk does not block the others.
 type Removals = HashMap<TargetId, BackgroundTask<usize>>;
 
-/// Begins to remove them from each target on which that is not still under way.
+/// Starts a removal task on each target that has none running.
 fn start_removals<M: RecordMemory>(
     targets: &HashMap<TargetId, Arc<Target<M>>>,
     removals: &mut Removals,
@@ -83,9 +81,7 @@ fn start_removals<M: RecordMemory>(
     }
 }
 
-/// Buries every copy of an obsolete backup; how many there were. When the target does not know this state of metadata, only of those with
-/// numbers above `before`, and of none without it: one that started over numbers its backups from 1, and would call those obsolete that
-/// the lost one can be restored from.
+/// Deletes all copies of obsolete backups, and returns their number. If the target does not know this metadata incarnation, only backups above `before` are deleted, and none without it. A reinitialised service numbers backups from 1, and would treat as obsolete those needed to restore the lost one.
 async fn remove_obsolete<M: RecordMemory>(
     target: &Arc<Target<M>>,
     backups: &BackupSeries,
@@ -132,7 +128,7 @@ mod tests {
     use tenfour_types::record::{ShardHeader, header_bytes, record_bytes, shard_digest};
     use tenfour_types::{ClusterId, Epoch, NodeId};
 
-    /// A shard of a backup's catalogue.
+    /// Builds a shard of a backup's catalogue.
     fn record(backup: u64) -> Verified<AlignedBuffer> {
         let (payload, stripe) = ([7; 4096], chunk_stripe_id(backup, 0));
         let (sums, index) = (block_sums(&payload), ShardIndex::new(3).unwrap());
@@ -146,7 +142,7 @@ mod tests {
         Verified::verify(memory, start + 4096).unwrap_or_else(|(_, error)| panic!("{error}"))
     }
 
-    /// With a shard of each of four backups.
+    /// Creates a target with one shard of each of backups 2 to 5.
     async fn target(disk: FaultyDisk) -> Arc<Target<AlignedBuffer>> {
         let settings = TargetSettings {
             cluster: ClusterId([9; 16]),
@@ -162,7 +158,7 @@ mod tests {
         target
     }
 
-    /// Of which the last one is kept.
+    /// Returns a series in which only backup 5 is retained.
     fn backups() -> BackupSeries {
         let newest = BackupInfo { number: 5, taken_ms: 0, bytes: 0, applied: Vec::new() };
         BackupSeries { backups: Backups { last_started: 5, kept: vec![newest] }, ..BackupSeries::default() }

@@ -1,4 +1,4 @@
-//! What a node is started with. Nothing is read from the environment here.
+//! Node configuration. This module reads nothing from the environment.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -8,30 +8,30 @@ use tenfour_rdma::{ClusterKey, ListenEndpoint, Tunables};
 use tenfour_types::limits::{NODE_OUT_AFTER_MS, SLOTS_PER_PEER};
 use tenfour_types::{ClusterId, NodeId, TargetId};
 
-/// Registered memory of a node, unless said otherwise.
+/// Default size of a node's staging memory.
 pub const STAGING_BYTES_DEFAULT: usize = 256 << 20;
-/// Length of a segment, unless said otherwise.
+/// Default segment size.
 pub const SEGMENT_BYTES_DEFAULT: u32 = 64 << 20;
 
-/// The least registered memory for repair: one stripe of the largest shards.
+/// Minimum registered memory for repair: one stripe with the largest shards.
 pub const REPAIR_BYTES_MIN: usize = 32 << 20;
-/// Registered memory for repair, unless said otherwise: by the number of disks.
+/// Default repair memory; 0 sizes it by the number of disks.
 pub const REPAIR_BYTES_DEFAULT: usize = 0;
-/// The most of it that is taken unasked.
+/// Upper limit of the automatically sized repair memory.
 const REPAIR_BYTES_AUTO_MAX: usize = 512 << 20;
-/// Bytes a second that repair reads, unless said otherwise: as many as disks and links have left.
+/// Default read rate of repair; 0 uses the spare bandwidth of disks and links.
 pub const REPAIR_BYTES_PER_SECOND_DEFAULT: u64 = 0;
-/// Bytes a second that are read to move shards which are not lost, unless said otherwise.
+/// Default read rate for moving shards that are not lost.
 pub const MOVING_BYTES_PER_SECOND_DEFAULT: u64 = 128 << 20;
 
-/// What repair may use.
+/// Resource limits of repair.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct RepairConfig {
-    /// Registered memory, while something is repaired; at least [`REPAIR_BYTES_MIN`], or 0 for that much for each disk.
+    /// Registered memory used during repair: at least [`REPAIR_BYTES_MIN`], or 0 for that amount per disk.
     pub memory_bytes: usize,
-    /// Bytes a second that it reads from other nodes; 0 for as many as disks and links have left.
+    /// Read rate from other nodes; 0 uses the spare bandwidth of disks and links.
     pub bytes_per_second: u64,
-    /// The same for shards that are not lost and move, unless an operator sets another pace for the whole cluster.
+    /// Read rate for moving shards that are not lost, unless an operator sets a cluster-wide pace.
     pub moving_bytes_per_second: u64,
 }
 
@@ -46,7 +46,7 @@ impl Default for RepairConfig {
 }
 
 impl RepairConfig {
-    /// Registered memory of a node with so many disks.
+    /// Returns the repair memory of a node with this many disks.
     pub fn memory_for(&self, disks: usize) -> usize {
         match self.memory_bytes {
             0 => disks.saturating_mul(REPAIR_BYTES_MIN).clamp(REPAIR_BYTES_MIN, REPAIR_BYTES_AUTO_MAX),
@@ -55,22 +55,22 @@ impl RepairConfig {
     }
 }
 
-/// Copies a second that garbage collection looks at, unless said otherwise.
+/// Default scan rate of garbage collection.
 pub const COLLECT_COPIES_PER_SECOND_DEFAULT: u64 = 20_000;
 
-/// Bytes a second that a target moves to make space, unless said otherwise.
+/// Default compaction rate per target.
 pub const MOVED_BYTES_PER_SECOND_DEFAULT: u64 = 64 << 20;
-/// Rest between two rounds of garbage collection, unless said otherwise.
+/// Default pause between garbage collection rounds.
 pub const COLLECT_PAUSE_DEFAULT: Duration = Duration::from_secs(5);
 
-/// What garbage collection may use.
+/// Resource limits of garbage collection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct GcConfig {
-    /// Copies a second, of all targets together, that metadata is asked about; 0 for as many as it can.
+    /// Copies checked against the metadata per second, over all targets; 0 for unlimited.
     pub copies_per_second: u64,
-    /// Bytes a second that each target moves to make space out of what is dead, while it is not nearly full; 0 for as many as it can.
+    /// Compaction rate per target while it is not nearly full; 0 for unlimited.
     pub moved_bytes_per_second: u64,
-    /// Rest between two rounds, and between two looks whether there is a reason for one.
+    /// Pause between rounds, and between checks whether a round is needed.
     pub pause: Duration,
 }
 
@@ -84,17 +84,17 @@ impl Default for GcConfig {
     }
 }
 
-/// Every shard is read and verified within this, unless said otherwise.
+/// Default time in which scrub verifies every shard.
 pub const SCRUB_CYCLE_DEFAULT: Duration = Duration::from_secs(14 * 24 * 3600);
-/// Bytes a second that scrub reads from a target at most, unless said otherwise.
+/// Default maximum read rate of scrub per target.
 pub const SCRUB_BYTES_PER_SECOND_DEFAULT: u64 = 64 << 20;
 
-/// How every shard is read and verified, again and again.
+/// Configuration of periodic scrubbing.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ScrubConfig {
-    /// Within which time; `None`: only when an operator wishes it.
+    /// Time in which every shard is verified; `None` scrubs only on an operator's request.
     pub cycle: Option<Duration>,
-    /// Bytes a second that it reads from each target at most; 0 for as many as it can.
+    /// Maximum read rate per target; 0 for unlimited.
     pub bytes_per_second: u64,
 }
 
@@ -104,63 +104,55 @@ impl Default for ScrubConfig {
     }
 }
 
-/// A disk that has not answered for so long while it is opened hangs, unless said otherwise.
+/// Default for [`NodeConfig::hung_after`].
 pub const HUNG_AFTER_DEFAULT: Duration = Duration::from_secs(3600);
 
-/// A node: who it is, where it listens, where its disks are.
+/// A node's identity, endpoints, disks and limits.
 #[derive(Clone, Debug)]
 pub struct NodeConfig {
-    /// The cluster: peers and folders of another one are refused.
+    /// Peers and directories of other clusters are rejected.
     pub cluster: ClusterId,
-    /// What peers must prove to have.
+    /// The key with which peers authenticate.
     pub cluster_key: ClusterKey,
-    /// Its id.
     pub node: NodeId,
     /// Where the shard service listens, in order of preference; connections of every provider share the registered memory.
     pub fabric: Vec<ListenEndpoint>,
-    /// Its disks.
     pub targets: Vec<TargetConfig>,
-    /// The newest map that is known: followed from before the first peer is served ([`crate::Node::set_map`] tells of later ones).
+    /// The newest known map, applied before the first peer is served. [`crate::Node::set_map`] supplies later ones.
     pub map: Arc<ClusterMap>,
     /// Registered memory: three quarters for staging slots, the rest for reads.
     pub staging_bytes: usize,
-    /// Staging slots for each peer, while there is memory; those that come late get fewer, down to one.
+    /// Staging slots per peer while memory lasts; later peers get fewer, down to one.
     pub slots_per_peer: u16,
     /// Length of the segments of new targets.
     pub segment_bytes: u32,
-    /// For how long the disk of a target that was there before may be missing after the start until the target is lost: unless said
-    /// otherwise, as long as a node may be silent until it is taken out.
+    /// How long an existing target's disk may be missing after startup before the target is lost. By default, the time after which a silent node is marked out.
     pub missing_for: Duration,
-    /// For how long a disk may not answer while it is opened until its target is lost. One that answers may take as long as it likes.
+    /// How long a disk may be unresponsive while being opened before its target is lost. A disk that makes progress has no time limit.
     pub hung_after: Duration,
-    /// Metadata does not answer: nobody is served but who restores it, with the backups of it ([`crate::offline_recovery`]).
+    /// Serve only metadata backups, for a restore while the metadata service is down ([`crate::offline_recovery`]).
     pub backups_only: bool,
-    /// Times of the fabric.
+    /// Timeouts and other settings of the fabric.
     pub tunables: Tunables,
-    /// What repair may use.
     pub repair: RepairConfig,
-    /// What garbage collection may use.
     pub collect: GcConfig,
-    /// How its shards are read and verified.
     pub scrub: ScrubConfig,
 }
 
-/// One disk.
+/// The configuration of one disk.
 #[derive(Clone, Debug)]
 pub struct TargetConfig {
-    /// Its id.
     pub id: TargetId,
-    /// Its folder, which must exist.
+    /// The target's directory, which must exist.
     pub dir: PathBuf,
-    /// What its segments may take together.
+    /// Maximum total size of its segments.
     pub capacity_bytes: u64,
-    /// The id was never in use: an empty folder may become this target. Without it an empty folder is refused, since it could be a
-    /// wiped or unmounted disk. A folder that already is this target is opened in any case.
+    /// Set if the id was never used, so that an empty directory may become this target. Otherwise an empty directory is rejected, since it could be a wiped or unmounted disk. A directory that already holds this target is always opened.
     pub create: bool,
 }
 
 impl NodeConfig {
-    /// A node with defaults for everything that has one.
+    /// Creates a configuration with defaults for all optional settings.
     pub fn new(cluster: ClusterId, cluster_key: ClusterKey, node: NodeId) -> Self {
         Self {
             cluster,

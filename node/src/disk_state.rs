@@ -1,25 +1,25 @@
-//! Why a configured disk is not served: who opens the disks notes it, and the service answers by it.
+//! Why a configured disk is not in service. The disk opener records it, and the service uses it in responses.
 
 use crate::store::Progress;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tenfour_types::TargetId;
 
-/// How a configured disk that is not open stands; in words why, without its name.
+/// The state of a configured disk that is not open. The reasons omit the disk's name.
 #[derive(Clone, Debug)]
 pub(crate) enum DiskState {
-    /// It is being read.
+    /// Opening is in progress.
     Opening(Arc<Progress>),
-    /// As `Opening`, and it has not answered for so long that the target counts as lost.
+    /// Still opening, but unresponsive for so long that the target counts as lost.
     Hung,
-    /// It may not be mounted yet, or somebody has to mend something.
+    /// The disk may not be mounted yet, or may need an operator's attention.
     OpenFailed(String),
-    /// Its folder holds another target of this node, or of another.
+    /// Its directory holds a different target, of this node or another.
     Misplaced(TargetId, String),
 }
 
 impl DiskState {
-    /// Whether it may be open one day without anybody's doing.
+    /// Returns whether the disk may still open without intervention.
     pub(crate) fn is_opening(&self) -> bool {
         matches!(self, Self::Opening(_) | Self::Hung)
     }

@@ -1,8 +1,6 @@
-//! The disks of a node, each for itself: one that is open is served, however long another one takes, and one that is missing is waited for.
+//! Opens a node's disks independently: an open disk is served however long the others take, and a missing one is awaited.
 //!
-//! To open a disk takes seconds, or many minutes where the headers of all its segments have to be read. It is given up only when it has not answered for
-//! long, and then alone.
-//! Invariant: a disk that comes in time was never called lost, since a target that is called so is never trusted again.
+//! Opening takes seconds, or many minutes if all segment headers must be read. A disk is given up only after being unresponsive for long, and without affecting the others. Invariant: a disk that appears in time was never reported as lost, since a lost target is never trusted again.
 
 use crate::StartError;
 use crate::config::{NodeConfig, TargetConfig};
@@ -24,26 +22,26 @@ use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-/// For how long a target is tried again that somebody else has open: an earlier life of the node may not have let go of it yet.
+/// How long to retry a target that is locked: the node's previous process may not have released it yet.
 const IN_USE_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
-/// And after that from time to time: a process that was killed ends, and lets go of its disks, only when the last of them has answered.
+/// Retry interval after that. A killed process exits, and releases its disks, only once all of them have responded.
 const REOPEN_INTERVAL: Duration = Duration::from_secs(10);
-/// Targets open together, or nearly. Where one takes so much longer than the first, the others are served before it.
+/// Once the first target is open, the node waits this long for the others before it starts serving.
 const STRAGGLER_TIMEOUT: Duration = Duration::from_secs(5);
-/// Where none is open after so long, the node is there without one. One that cannot start, and is started again and again, has ended before.
+/// If no disk is open after this long, the node starts without one. A node that cannot start and is being restarted in a loop exits sooner.
 pub(crate) const FIRST_DISK_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// What another disk's folder holds is known within this, however long that disk takes to open.
+/// Time in which a target in another disk's directory is detected, however long that disk takes to open.
 const MISPLACED_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
-/// Where the index lacks more segments than these, the disk is served while they are read: a crash leaves fewer.
+/// If the index lacks more segments than this, the disk is served while they are replayed. A crash leaves fewer.
 const FOREGROUND_REPLAY_SEGMENTS_MAX: usize = 64;
-/// A heartbeat says no more of a disk.
+/// Maximum length of a disk's reason in a heartbeat.
 const REASON_CHARS_MAX: usize = 300;
 
 type OpenFn = dyn Fn(&TargetConfig, &Progress) -> Result<Target<Buffer>, OpenError> + Send + Sync;
 
-/// The configured disks that are not in service now, or not with all that they hold, and why.
+/// Returns the configured disks that are not fully in service, with the reasons.
 pub(crate) fn offline_disks(config: &NodeConfig, inner: &NodeState) -> Vec<OfflineDisk> {
     let (targets, disk_states) = (inner.targets(), inner.disk_states.borrow().clone());
     let out = |target: &TargetConfig| {
@@ -89,7 +87,7 @@ fn describe_progress(what: &str, progress: &Progress) -> String {
     }
 }
 
-/// Who opens the disks of a node. Dropping it ends that.
+/// Opens a node's disks in the background. Dropping it stops that.
 pub(crate) struct DiskOpener {
     shared: Arc<Shared>,
     tasks: JoinSet<()>,
@@ -97,7 +95,7 @@ pub(crate) struct DiskOpener {
 
 struct Shared {
     inner: Arc<NodeState>,
-    /// Why targets are not open, by their position in the configuration: for a node that has none.
+    /// Open errors by position in the configuration; reported if no target opens.
     errors: parking_lot::Mutex<BTreeMap<usize, StartError>>,
     open: Box<OpenFn>,
     on_poison: OnPoison,
@@ -106,7 +104,7 @@ struct Shared {
 }
 
 impl DiskOpener {
-    /// Begins to open all targets, side by side.
+    /// Starts opening all targets concurrently.
     pub(crate) fn open<D: Disk>(
         config: &NodeConfig,
         inner: &Arc<NodeState>,
@@ -132,7 +130,7 @@ impl DiskOpener {
         Self { shared, tasks }
     }
 
-    /// Resolves when the node can serve: when all disks are open that can be, or one is and the others take long, or none is after `all_late`.
+    /// Resolves when the node can serve: all disks have opened or failed, or one is open and the others are slow, or none is open after `first_disk_timeout`.
     pub(crate) async fn ready(&self, first_disk_timeout: Duration) -> Result<(), StartError> {
         let one_is_open = async {
             self.shared.inner.wait_for_any_target().await;
@@ -152,7 +150,7 @@ impl DiskOpener {
         }
     }
 
-    /// Resolves when it turns out that none of them can be opened.
+    /// Resolves if no disk can be opened.
     pub(crate) async fn all_failed(&self) -> StartError {
         self.shared.wait_until_settled().await;
         match self.shared.startup_error() {
@@ -167,14 +165,14 @@ impl DiskOpener {
         opening.map(|(id, _)| *id).collect()
     }
 
-    /// Opens no more.
+    /// Stops opening disks.
     pub(crate) async fn stop(mut self) {
         self.tasks.shutdown().await;
     }
 }
 
 impl Shared {
-    /// Why no target is open, if none is.
+    /// Returns the error to report if no target is open.
     fn startup_error(&self) -> Option<StartError> {
         if !self.inner.targets().is_empty() {
             return None;
@@ -185,10 +183,10 @@ impl Shared {
         first.and_then(|position| errors.remove(&position))
     }
 
-    /// Resolves when none is being opened.
+    /// Resolves when no disk is being opened.
     async fn wait_until_settled(&self) {
         let is_settled = |all: &DiskStates| !all.values().any(DiskState::is_opening);
-        // The sender is held here, so that the wait ends with that and nothing else.
+        // Cannot fail: `self` holds the sender.
         let _ = self.inner.disk_states.subscribe().wait_for(is_settled).await;
     }
 
@@ -203,7 +201,7 @@ impl Shared {
                 Err(error) => error,
             };
             let is_missing = !target.create && error.is_missing();
-            // It may only be mounted wrongly: it has as long as one that is missing.
+            // A read-only disk may merely be mounted wrongly, so it gets the same grace period as a missing one.
             let is_fixable = error.is_read_only()
                 && read_only_since.get_or_insert_with(Instant::now).elapsed() < self.missing_for;
             is_transient = is_fixable || error.is_retryable();
@@ -236,7 +234,7 @@ impl Shared {
         self.inner.disk_states.send_modify(|all| drop(all.insert(target.id, state)));
     }
 
-    /// Whether a missing disk is there in time; else the target is lost, unless it lies in the folder of another.
+    /// Returns whether a missing disk appears in time. If not, marks the target as lost, unless it is in another target's directory.
     async fn wait_for_disk(&self, target: &TargetConfig) -> bool {
         if timeout(self.missing_for, wait_for_any_disk(from_ref(target))).await.is_ok() {
             return true;
@@ -245,7 +243,7 @@ impl Shared {
         false
     }
 
-    /// Calls a target lost, unless it lies in the folder of another: whoever opens that one may be about to find it there.
+    /// Marks a target as lost, unless it is in another target's directory. Waits briefly for the other disks, since opening them reveals that.
     async fn mark_lost(&self, target: &TargetConfig) {
         let _ = timeout(MISPLACED_CHECK_TIMEOUT.scaled(), self.wait_until_settled()).await;
         let is_misplaced =
@@ -256,8 +254,7 @@ impl Shared {
         }
     }
 
-    /// Opens a target on a thread of its own. While its disk answers it may take as long as it likes; one that has not for long is lost, and
-    /// served nevertheless if it is open one day: it may have the last good copy of something.
+    /// Opens a target on its own thread, with no time limit while it makes progress. A disk that hangs is marked as lost, but is still served if it opens later, since it may hold the last good copy of a shard.
     async fn open_in_thread(
         self: &Arc<Self>,
         target: &TargetConfig,
@@ -276,7 +273,7 @@ impl Shared {
             .name(format!("open-{}", target.id))
             .spawn(open)
             .map_err(|error| failed(error.into()))?;
-        // One that was in use is out of service, and not late, until its disk answers: the alert would else never last long enough.
+        // A disk that was in use stays reported as out of service, not as opening, until it responds. Otherwise each retry would reset the alert.
         let until = Instant::now() + if was_in_use { REOPEN_INTERVAL.scaled() } else { Duration::ZERO };
         while progress.steps() == 0 && Instant::now() < until {
             if let Ok(opened) = timeout(RETRY_INTERVAL, &mut receiver).await {
@@ -303,7 +300,7 @@ impl Shared {
     }
 }
 
-/// Stops the reading when nobody waits for it any more.
+/// Cancels opening when dropped.
 struct CancelOnDrop(Arc<Progress>);
 
 impl Drop for CancelOnDrop {

@@ -1,11 +1,6 @@
-//! tenfour: shards on disk and the shard service.
+//! The storage node: shards on disk, and the shard service.
 //!
-//! [`Node::start`] opens the targets, registers staging memory, listens, and serves gateways and repairing nodes until
-//! [`Node::shutdown`]. `disk` is the only room that touches files, `store` the only one that knows their formats, `service` the only
-//! one that peers speak to, `repair` asks metadata and other nodes ([`Node::repair`]), `collect` asks metadata what may be buried
-//! ([`Node::collect`]), `backups` which backups of it are old ([`Node::retain_backups`]), `scrub` reads everything again and again ([`Node::scrub`]).
-//! `offline_recovery` reads disks without metadata. The crate knows nothing of buckets, users or S3: whoever wires it up registers the node and its
-//! heartbeats with [`Node::targets`], [`Node::poisoned`] and [`Node::set_map`].
+//! [`Node::start`] opens the targets, registers staging memory, listens, and serves gateways and repairing nodes until [`Node::shutdown`]. Only `disk` accesses files, only `store` knows their formats, and only `service` accepts requests from peers. `repair` rebuilds shards ([`Node::repair`]), `collect` removes garbage ([`Node::collect`]), `backups` removes old metadata backups ([`Node::retain_backups`]), and `scrub` periodically verifies all shards ([`Node::scrub`]). `offline_recovery` reads disks without the metadata service. The crate knows nothing of buckets, users or S3; the caller registers the node and sends its heartbeats, using [`Node::targets`], [`Node::poisoned`] and [`Node::set_map`].
 
 mod background;
 mod backups;
@@ -63,14 +58,12 @@ pub struct Node {
 }
 
 impl Node {
-    /// Opens what can be opened, and serves from then on, on the runtime that this is called from. A target that cannot be opened
-    /// keeps no other from being served, nor does one that takes long, or whose disk is missing: it is served when it is open. That none
-    /// can be opened is an error.
+    /// Opens the targets and starts serving, on the current runtime. A failed, slow or missing target does not block the others, and is served once it opens. Fails if no target can be opened.
     pub fn start(config: NodeConfig) -> BoxFuture<'static, Result<Self, StartError>> {
         Box::pin(Self::start_on(config, |target| RealDisk::open(&target.dir)))
     }
 
-    /// As [`Node::start`], on disks that the caller makes.
+    /// Like [`Node::start`], with disks supplied by the caller.
     pub async fn start_on<D: Disk>(
         config: NodeConfig,
         disk: impl Fn(&TargetConfig) -> io::Result<D> + Send + Sync + 'static,
@@ -86,17 +79,17 @@ impl Node {
         Ok(Self { inner, listeners, disks, poisoned, config })
     }
 
-    /// Where the shard service listens, with the ports that were chosen.
+    /// Returns the shard service's endpoints, with the ports that were actually bound.
     pub fn endpoints(&self) -> &[Endpoint] {
         &self.listeners.endpoints
     }
 
-    /// How its targets are.
+    /// Returns the status of its targets.
     pub fn targets(&self) -> Vec<TargetStatus> {
         self.inner.statuses()
     }
 
-    /// How long the disks take that are open.
+    /// Returns the latency metrics of the open disks.
     pub fn metrics(&self) -> Vec<DiskMetrics> {
         let mut metrics: Vec<_> = self.inner.targets().values().map(|target| target.metrics()).collect();
         metrics.sort_unstable_by_key(|disk| disk.target);
@@ -113,8 +106,7 @@ impl Node {
         }
     }
 
-    /// The targets that could not be opened, and why: they are not served. Those of them whose shards are lost are
-    /// [`Node::poisoned`] too; the others wait for their disks, or for somebody who mends the configuration, and for the next start.
+    /// Returns the targets that failed to open, with the reasons. Those whose shards are lost are also in [`Node::poisoned`]; the others wait for their disks, or for a corrected configuration and a restart.
     pub fn unopened_targets(&self) -> Vec<(TargetId, String)> {
         let unopened_targets = self.offline_disks().into_iter().filter(|disk| !disk.is_late);
         let closed = unopened_targets.filter(|disk| self.inner.target(disk.target).is_none());
@@ -124,7 +116,7 @@ impl Node {
         closed.map(describe).collect()
     }
 
-    /// Targets in folders that are configured as others': not served, and not lost.
+    /// Returns targets found in directories that are configured for other targets. They are neither served nor lost.
     pub fn misplaced(&self) -> Vec<TargetId> {
         let disk_states = self.inner.disk_states.borrow();
         let misplaced = disk_states.values().filter_map(|state| match state {
@@ -134,46 +126,43 @@ impl Node {
         misplaced.collect()
     }
 
-    /// The configured disks that are not served now: where they are, and why.
+    /// Returns the configured disks that are not served, with their directories and the reasons.
     pub fn offline_disks(&self) -> Vec<OfflineDisk> {
         disks::offline_disks(&self.config, &self.inner)
     }
 
-    /// Whether none of its disks is served, and some will be: nobody need ask it for anything meanwhile.
+    /// Returns whether no disk is served yet but some are opening, so that requests to this node are pointless for now.
     pub fn is_opening(&self) -> bool {
         let is_any_served = self.inner.targets().values().any(|target| target.is_available());
         !is_any_served && self.offline_disks().iter().any(|disk| disk.is_late)
     }
 
-    /// Resolves when it turns out, after the start, that none of the disks can be opened.
+    /// Resolves if, after startup, none of the disks can be opened.
     pub async fn all_disks_failed(&self) -> StartError {
         self.disks.all_failed().await
     }
 
-    /// The targets that are open: changes when another one is.
+    /// Watches the set of open targets.
     pub fn open_targets(&self) -> watch::Receiver<HashMap<TargetId, Arc<Target<Buffer>>>> {
         self.inner.watch_targets()
     }
 
-    /// The targets that were lost at the start or poisoned since; changes the moment another one is. One whose disk is missing is lost
-    /// only after [`NodeConfig::missing_for`].
+    /// Watches the targets that were lost at startup or poisoned since. A target whose disk is missing is lost only after [`NodeConfig::missing_for`].
     pub fn poisoned(&self) -> watch::Receiver<Vec<TargetId>> {
         self.poisoned.clone()
     }
 
-    /// The newest map: from now on, requests by older ones are refused where that spares work, and a target that was taken out serves
-    /// nobody. An older one changes nothing.
+    /// Applies a newer map; older ones are ignored. Requests based on older maps are then rejected where that saves work, and targets that were marked out stop serving.
     pub fn set_map(&self, map: &Arc<ClusterMap>) {
         self.inner.epoch_check.set_map(map);
     }
 
-    /// The level that the cluster is at: what is stored from now on may be in formats that this level brought.
+    /// Sets the cluster's level, which allows that level's storage formats from now on.
     pub fn set_level(&self, level: Level) {
         self.inner.targets().values().for_each(|target| target.set_level(level));
     }
 
-    /// A target that served this cluster before, when the metadata service has started over since and knows nothing of it: the node is not to
-    /// join that, nor to go on beside it.
+    /// Returns a target that served this cluster before, but is unknown to a metadata service that has started over. If there is one, the node must not join that service or keep running with it.
     pub async fn unknown_to_metadata(&self, metadata: &Metadata) -> Result<Option<TargetId>, MetadataError> {
         collect::unknown_to_metadata(&self.inner.targets(), metadata).await
     }
@@ -183,19 +172,19 @@ impl Node {
         self.inner.target(id)
     }
 
-    /// Repairs what belongs on its targets, and computes shards for other nodes, from now on, for as long as that is held.
+    /// Starts repairing this node's shards, and reconstructing shards for other nodes, until the result is dropped.
     pub fn repair(&self, metadata: Metadata) -> Repair {
         let repair = Repair::start(&self.config, self.inner.watch_targets(), metadata);
         self.inner.set_helper(repair.helper());
         repair
     }
 
-    /// Buries what nobody needs on its targets, from now on, for as long as that is held.
+    /// Runs garbage collection until the result is dropped.
     pub fn collect(&self, metadata: Metadata) -> Collector {
         Collector::start(&self.config, self.inner.watch_targets(), metadata)
     }
 
-    /// Removes old backups of the metadata from its targets, from now on, for as long as that is held.
+    /// Removes old metadata backups from its targets, until the result is dropped.
     pub fn retain_backups(&self, metadata: Metadata) -> BackupRetention {
         BackupRetention::start(self.inner.watch_targets(), metadata)
     }
@@ -205,13 +194,12 @@ impl Node {
         TopologyRecorder::start(Arc::clone(&self.inner), metadata)
     }
 
-    /// Reads and verifies all its shards again and again, from now on, for as long as that is held. What is bad is rebuilt by
-    /// [`Node::repair`].
+    /// Periodically verifies all shards, until the result is dropped. [`Node::repair`] rebuilds the bad ones.
     pub fn scrub(&self, metadata: &Metadata) -> Scrub {
         Scrub::start(&self.config, self.inner.watch_targets(), metadata)
     }
 
-    /// Stops listening, ends the connections, commits what was handed in, closes the targets.
+    /// Stops listening, closes the connections, commits pending writes, and closes the targets.
     pub fn shutdown(self) -> BoxFuture<'static, ()> {
         Box::pin(self.stop())
     }
@@ -231,37 +219,25 @@ impl Node {
 /// Why a node cannot start.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// No target can be opened; this is the first, or the first whose disk is not merely missing.
+    /// No target can be opened. This is the first error, preferring disks that are not merely missing.
     #[error("failed to open disk {target} in {}: {source}", dir.display())]
-    Target {
-        /// Which.
-        target: TargetId,
-        /// Its folder.
-        dir: PathBuf,
-        /// Why.
-        source: OpenError,
-    },
-    /// The configuration makes no sense.
+    Target { target: TargetId, dir: PathBuf, source: OpenError },
+    /// The configuration is invalid.
     #[error("{0}")]
     Config(&'static str),
-    /// Registered memory cannot be had.
+    /// Registering memory failed.
     #[error("failed to allocate fabric memory: {0}")]
     Memory(#[from] tenfour_rdma::OpenError),
     /// The shard service cannot listen.
     #[error("failed to listen on {endpoint}: {source}")]
-    Listen {
-        /// Where.
-        endpoint: Endpoint,
-        /// Why.
-        source: tenfour_rdma::ListenError,
-    },
+    Listen { endpoint: Endpoint, source: tenfour_rdma::ListenError },
     /// A bug: opening a target panicked.
     #[error("panicked while opening a disk")]
     Panicked,
 }
 
 impl StartError {
-    /// Whether the same start can succeed later without anyone's help.
+    /// Returns whether a retry may succeed without intervention.
     pub fn is_retryable(&self) -> bool {
         matches!(self, Self::Target { source, .. } if source.is_retryable())
     }
@@ -274,7 +250,7 @@ impl StartError {
         matches!(self, Self::Target { source, .. } if source.is_read_only())
     }
 
-    /// Whether all that is wrong is that no disk is there: that is how disks look that are not mounted yet. [`wait_for_any_disk`] waits for them.
+    /// Returns whether all disks are merely missing, as when they are not mounted yet. [`wait_for_any_disk`] waits for them.
     pub fn is_missing(&self) -> bool {
         matches!(self, Self::Target { source: OpenError::Missing, .. })
     }

@@ -1,8 +1,6 @@
-//! What the disks of a cluster hold, read without any metadata: the backups of it, above all.
+//! Reads a cluster's disks without the metadata service, mainly to recover metadata backups.
 //!
-//! They are read in their folders while no node runs, or through the nodes, which wait for metadata. Any ten shards of a stripe give it back, wherever
-//! they lie, so that up to four of fourteen disks may be missing. Nothing here writes a record, and nothing is believed that does not prove what it is:
-//! shards by their digests, pieces of a backup by the cluster key.
+//! Disks are read directly from their directories while no node runs, or through nodes that are waiting for metadata. Any ten shards of a stripe suffice, wherever they are, so up to four of fourteen disks may be missing. This module writes no records, and verifies everything that it reads: shards by their digests, backup chunks with the cluster key.
 
 mod discovery;
 mod nodes;
@@ -26,7 +24,7 @@ use tenfour_types::shard_service::ShardError;
 use tenfour_types::{ClusterId, Digest, MetaGroupId, NodeId, ShardIndex, StripeId, TargetId, Wire};
 use thiserror::Error;
 
-/// Names that are looked up at once where many follow.
+/// Page size for long listings of copies.
 const BATCH_COPIES: usize = 4096;
 
 /// Why a local or remote target cannot be read.
@@ -40,11 +38,10 @@ enum TargetError {
     Remote(FetchError),
 }
 
-/// A target that can be read without metadata. All of it blocks.
+/// A target that can be read without metadata. All methods block.
 trait RecoverySource: Send + Sync {
-    /// Whose it is.
     fn id(&self) -> (NodeId, TargetId);
-    /// The copies after a name, in order, about `most` of them.
+    /// Returns about `limit` copies after the key `after`, in order.
     fn copies(&self, after: Option<ShardKey>, limit: usize) -> Result<Page, TargetError>;
     /// A shard's payload, verified.
     fn read(&self, copy: &StoredCopy) -> Result<Vec<u8>, TargetError>;
@@ -72,16 +69,13 @@ pub struct RecoveryDisks {
 /// Why a stripe cannot be read.
 #[derive(Debug, Error)]
 pub enum RecoveryError {
-    /// Too few of its shards can be read.
+    /// Fewer than ten shards are readable.
     #[error("only {found} of its 14 shards are readable; 10 are required")]
-    TooFewShards {
-        /// How many can be read.
-        found: usize,
-    },
-    /// Its bytes are not what the cluster wrote.
+    TooFewShards { found: usize },
+    /// Decryption or authentication failed.
     #[error(transparent)]
     Seal(#[from] SealError),
-    /// The shards contradict each other: a bug, or malice.
+    /// The shards contradict each other, because of a bug or tampering.
     #[error("its shards are inconsistent with each other")]
     InconsistentShards,
 }
@@ -89,31 +83,28 @@ pub enum RecoveryError {
 /// A backup that was found.
 #[derive(Debug)]
 pub struct FoundBackup {
-    /// Its number: the newest has the highest.
+    /// The newest backup has the highest number.
     pub number: u64,
-    /// What it consists of, when it is whole. An increment also needs others.
+    /// The backup, if it is complete. An incremental one also needs its ancestors.
     pub backup: Result<Backup, IncompleteBackup>,
 }
 
 /// Why a backup cannot be restored.
 #[derive(Debug, Error)]
 pub enum IncompleteBackup {
-    /// It was under way when everything stopped, or is being removed.
+    /// It was interrupted, or is being removed.
     #[error("it was never finished, or has been partly removed")]
     Unfinished,
     /// Its catalogue cannot be read.
     #[error("failed to read its catalogue: {0}")]
     Catalogue(#[from] RecoveryError),
-    /// Some pieces have fewer than ten shards on the disks that are there.
+    /// Some chunks have fewer than ten shards on the available disks.
     #[error("{chunks} of its chunks have fewer than 10 shards on these disks")]
-    Missing {
-        /// How many pieces.
-        chunks: usize,
-    },
+    Missing { chunks: usize },
 }
 
 impl RecoveryDisks {
-    /// Opens the targets in these folders, and says which cannot be. Blocks.
+    /// Opens the targets in these directories; also returns those that failed to open. Blocks.
     pub fn open(cluster: ClusterId, key: ClusterKey, dirs: &[PathBuf]) -> (Self, Vec<(PathBuf, OpenError)>) {
         let (mut targets, mut failed) = (Vec::<Box<dyn RecoverySource>>::new(), Vec::new());
         for dir in dirs {
@@ -125,12 +116,12 @@ impl RecoveryDisks {
         (Self { cluster, key, targets }, failed)
     }
 
-    /// How many were opened.
+    /// Returns the number of open targets.
     pub fn count(&self) -> usize {
         self.targets.len()
     }
 
-    /// All backups, the newest first. Blocks.
+    /// Returns all backups, newest first. Blocks.
     pub fn backups(&self) -> Vec<FoundBackup> {
         let mut widths: BTreeMap<StripeId, u16> = BTreeMap::new();
         for target in &self.targets {
@@ -163,19 +154,19 @@ impl RecoveryDisks {
         }
     }
 
-    /// The snapshot of one group, from its beginning.
+    /// Returns a reader for one group's snapshot.
     pub fn snapshot(self: &Arc<Self>, backup: u64, part: &GroupSnapshot) -> Box<dyn Read + Send> {
         let chunks = part.first_chunk..part.first_chunk.saturating_add(part.chunks);
         Box::new(SnapshotReader { disks: Arc::clone(self), backup, chunks, current: io::Cursor::default() })
     }
 
-    /// What numbers were in use, as far as these disks know. Blocks.
+    /// Returns the ids that these disks show to have been used. Blocks.
     pub fn used_ids(&self) -> UsedIds {
         let mut used_ids = UsedIds::default();
         for target in &self.targets {
             used_ids.targets.push(target.id());
             let mut next = Some(StripeId::from_bytes([0; StripeId::BYTES]));
-            // From lease to lease, and from backup to backup: each may have millions of stripes.
+            // Skip from lease to lease, and from backup to backup, since each may have millions of stripes.
             while let Some(from) = next.take()
                 && let Some(StoredCopy { key: ShardKey { stripe, .. }, .. }) =
                     copies_from(&**target, from, 1).next()
@@ -191,7 +182,7 @@ impl RecoveryDisks {
         used_ids
     }
 
-    /// Every shard that is not a backup's, in the order of the stripes. What an index cannot say is told and left out.
+    /// Iterates over all shards except backups, in stripe order. Index errors are logged and skipped.
     pub fn shards(&self) -> impl Iterator<Item = StoredShard> + '_ {
         let mut lists: Vec<_> = self.targets.iter().map(|target| copy(&**target).peekable()).collect();
         std::iter::from_fn(move || {
@@ -200,12 +191,12 @@ impl RecoveryDisks {
         })
     }
 
-    /// A piece of a backup, decrypted.
+    /// Reads and decrypts a backup chunk.
     fn read_chunk(&self, stripe: StripeId) -> Result<Vec<u8>, RecoveryError> {
         Ok(open(&self.key, self.cluster, stripe, &self.read_stripe(stripe)?)?)
     }
 
-    /// The data of a stripe with its padding, from whichever ten shards can be read.
+    /// Reads a stripe's data, including padding, from any ten readable shards.
     fn read_stripe(&self, stripe: StripeId) -> Result<Vec<u8>, RecoveryError> {
         let mut shards: [Option<Vec<u8>>; TOTAL_SHARDS] = [const { None }; TOTAL_SHARDS];
         let mut found = 0;
@@ -234,8 +225,7 @@ impl RecoveryDisks {
     }
 }
 
-/// The copies that a target holds from this stripe on, in order, looked up so many at a time. Where its index breaks off, so does this, and the log
-/// says so. Blocks.
+/// Iterates over a target's copies from stripe `from` on, `batch_size` at a time. An index error is logged and ends the iteration. Blocks.
 fn copies_from(
     target: &dyn RecoverySource,
     from: StripeId,
@@ -261,7 +251,7 @@ fn copies_from(
     })
 }
 
-/// What a target holds of objects, in the order of their stripes.
+/// Iterates over a target's object shards, in stripe order.
 fn copy(target: &dyn RecoverySource) -> impl Iterator<Item = StoredShard> + '_ {
     let (_, id) = target.id();
     let copies = copies_from(target, StripeId::from_bytes([0; StripeId::BYTES]), BATCH_COPIES);
@@ -272,7 +262,7 @@ fn copy(target: &dyn RecoverySource) -> impl Iterator<Item = StoredShard> + '_ {
     stored.take_while(|shard| !shard.stripe.is_backup())
 }
 
-/// The data shards one after the other, those that are missing computed from the others.
+/// Concatenates the data shards, reconstructing any that are missing.
 fn decode_data(shards: &[Option<Vec<u8>>; TOTAL_SHARDS]) -> Option<Vec<u8>> {
     let bytes = shards.iter().flatten().map(Vec::len).max()?;
     if shards.iter().flatten().any(|shard| shard.len() != bytes) {
@@ -291,7 +281,7 @@ fn decode_data(shards: &[Option<Vec<u8>>; TOTAL_SHARDS]) -> Option<Vec<u8>> {
     Some(data)
 }
 
-/// Reads the pieces of a part one after the other; one of them is in memory.
+/// Reads a snapshot's chunks sequentially, keeping one in memory.
 struct SnapshotReader {
     disks: Arc<RecoveryDisks>,
     backup: u64,

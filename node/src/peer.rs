@@ -1,6 +1,6 @@
-//! One connection over which another node is asked for what it holds. The node WRITEs shards into memory that was granted for exactly that.
+//! A connection for fetching data from another node, which WRITEs each shard into memory granted for that request.
 //!
-//! Invariant: nothing is looked at before the grant is sealed; whose answer is overdue is not asked again over this connection.
+//! Invariants: no data is read before its grant is sealed, and a connection is not reused after a request has timed out.
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -15,14 +15,14 @@ use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-/// A connection stands, with its first message, after so long.
+/// Timeout for connecting, and for the first message.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// What takes no longer than a disk does is answered within this, or the connection is given up.
+/// Timeout for requests that need only disk I/O. On expiry, the connection is abandoned.
 pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
-/// A grant ends by itself after so long.
+/// Lifetime of a grant.
 const GRANT_TTL: Duration = Duration::from_secs(120);
 
-/// Why a question came to nothing.
+/// Why a request failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum FetchError {
     #[error("the connection to the node failed or was lost")]
@@ -84,7 +84,6 @@ impl Peer {
         Ok(Self { node, connection, pending, receiver_task })
     }
 
-    /// Which node it is.
     pub(crate) fn node(&self) -> NodeId {
         self.node
     }
@@ -93,8 +92,7 @@ impl Peer {
         self.pending.lock().responses.is_some()
     }
 
-    /// The whole payload of a shard, in this range of a buffer. `message` is made with the number that it has to carry, and with where the payload is
-    /// to go.
+    /// Fetches a shard's whole payload into `range` of `buffer`. `message` builds the request from its id and the destination.
     pub(crate) async fn fetch(
         &self,
         buffer: Buffer,
@@ -111,7 +109,7 @@ impl Peer {
         }
     }
 
-    /// The answer to a message, which is made with the number that it has to carry. Without one by the deadline the connection is given up.
+    /// Sends the request that `message` builds from its id, and waits for the response. A timeout abandons the connection.
     pub(crate) async fn request(
         &self,
         deadline: Duration,
@@ -138,7 +136,7 @@ impl Peer {
         Some(request)
     }
 
-    /// Ends the connection, and what is still asked over it.
+    /// Closes the connection, failing all pending requests.
     pub(crate) async fn close(&self) {
         self.pending.lock().responses = None;
         self.connection.close().await;
@@ -151,13 +149,13 @@ impl Drop for Peer {
     }
 }
 
-/// Passes answers on until the connection ends, or the node says what was not asked.
+/// Dispatches responses until the connection ends, or the node sends an unexpected message.
 async fn receive_responses(connection: Connection, pending: Arc<Mutex<PendingRequests>>) {
     while let Ok(Received::Message(message)) = connection.recv().await {
         let Ok(response) = FromNode::from_bytes(&message) else { break };
         let Some(request) = response.request() else { break };
         let exchange = pending.lock().responses.as_mut().and_then(|responses| responses.remove(&request));
-        // Whoever asked may have gone.
+        // The caller may have been cancelled.
         exchange.map(|exchange| exchange.send(response));
     }
     pending.lock().responses = None;

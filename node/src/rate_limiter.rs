@@ -1,35 +1,34 @@
-//! Limits the rate of work in the background: so many bytes (or copies) a second, evenly.
+//! Paces background work at a steady rate of bytes (or copies) per second.
 
 use parking_lot::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
 
-/// A bound on what is done in a second. What was not used is not saved up.
+/// A rate limiter without bursts: unused capacity is not saved up.
 pub(crate) struct RateLimiter {
     per_second: AtomicU64,
     next: Mutex<Instant>,
 }
 
 impl RateLimiter {
-    /// 0: as fast as it goes.
+    /// A rate of 0 means unlimited.
     pub(crate) fn new(per_second: u64) -> Self {
         Self { per_second: AtomicU64::new(per_second), next: Mutex::new(Instant::now()) }
     }
 
-    /// Another bound from now on.
     pub(crate) fn set_rate(&self, per_second: u64) {
         self.per_second.store(per_second, Ordering::Relaxed);
     }
 
-    /// Waits until so many more may be read.
+    /// Waits until `count` more units may be processed.
     pub(crate) async fn acquire(&self, count: usize) {
         if let Some(start) = self.reserve(count, Instant::now()) {
             sleep_until(start).await;
         }
     }
 
-    /// Whether so many more can be read within this time, as far as others have asked by now.
+    /// Returns whether `count` more units would finish in time, given the current reservations.
     pub(crate) fn can_finish_within(&self, count: usize, within: Duration) -> bool {
         let bound = self.per_second.load(Ordering::Relaxed);
         let nanoseconds = (count as u64).saturating_mul(1_000_000_000).checked_div(bound);
@@ -37,7 +36,7 @@ impl RateLimiter {
         nanoseconds.is_none_or(|duration_ns| waits + Duration::from_nanos(duration_ns) <= within)
     }
 
-    /// When so many more may be read; those after them have to wait for as long as these take.
+    /// Reserves `count` units and returns their start time, or `None` if unlimited. Later callers wait for their duration.
     fn reserve(&self, count: usize, now: Instant) -> Option<Instant> {
         let bound = self.per_second.load(Ordering::Relaxed);
         let nanoseconds = (count as u64).saturating_mul(1_000_000_000).checked_div(bound)?;

@@ -1,16 +1,16 @@
-//! The stripe table, page by page, over all index groups: the rows that concern this node.
+//! Pages through the stripe rows that concern this node, across all index groups.
 
 use tenfour_metadata_client::api::index::{StripePage, StripeSelector};
 use tenfour_metadata_client::api::{IndexQuery, IndexResponse};
 use tenfour_metadata_client::{Metadata, MetadataError};
 use tenfour_types::{Level, MetaGroupId, StripeId, StripeRow};
 
-/// Rows of one page.
+/// Rows per page.
 const PAGE_ROWS: u32 = 512;
-/// Of so many placement groups a page by selector is cheap, whatever part of all they are.
+/// Up to this many placement groups, a query by selector is cheap regardless of their share of all groups.
 const SELECTOR_GROUPS_CHEAP: usize = 256;
 
-/// Why rows cannot be had now.
+/// Failure to fetch stripe rows.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum RowsError {
     #[error("metadata request failed: {0}")]
@@ -19,15 +19,15 @@ pub(crate) enum RowsError {
     UnexpectedResponse,
 }
 
-/// After which id a stripe is the first that can come.
+/// Returns the `after` cursor with which a scan starts at `stripe`.
 pub(crate) fn predecessor(stripe: StripeId) -> Option<StripeId> {
     let before = u128::from_be_bytes(stripe.to_bytes()).checked_sub(1);
     before.map(|id| StripeId::from_bytes(id.to_be_bytes()))
 }
 
-/// One stripe's row, if there is still one.
+/// Returns the stripe's row, if it still exists.
 pub(crate) async fn row_of(metadata: &Metadata, stripe: StripeId) -> Result<Option<StripeRow>, RowsError> {
-    // It may hold objects of a group that came out of the one that it is named by.
+    // The row may be in a group that was split from the stripe's original group.
     for group in metadata.groups_of_stripes(stripe.meta_group) {
         let query = IndexQuery::Stripes { after: predecessor(stripe), limit: 1 };
         let IndexResponse::Stripes(page) = metadata.query(group, query).await?.response else {
@@ -40,15 +40,14 @@ pub(crate) async fn row_of(metadata: &Metadata, stripe: StripeId) -> Result<Opti
     Ok(None)
 }
 
-/// Whether a walk over the whole table costs metadata less: for each page by selector it looks into every group, and finds
-/// thousands of stripes too many.
+/// Whether a full scan is cheaper for the metadata service. Each page by selector reads every selected placement group, and would discard thousands of entries.
 fn prefers_full_scan(selectors: &[StripeSelector], groups: usize) -> bool {
     let selected_groups =
         selectors.iter().filter(|selector| matches!(selector, StripeSelector::Group(_))).count();
     selected_groups > SELECTOR_GROUPS_CHEAP && 8 * selected_groups > groups
 }
 
-/// What is walked where metadata is not asked by selector. Rows that are not selected come too.
+/// The rows to scan when querying by selector is not possible. The result then includes unselected rows.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Fallback {
     All,
@@ -56,12 +55,12 @@ pub(crate) enum Fallback {
     Overridden,
 }
 
-/// A walk over the rows of some selectors in the order of their ids. Each page is a linearizable read of its own.
+/// Scans the rows that match some selectors, in id order. Each page is a separate linearizable read.
 pub(crate) struct RowScan {
     metadata: Metadata,
     selectors: Vec<StripeSelector>,
     fallback: Fallback,
-    /// Those that are left.
+    /// Index groups that remain to be scanned.
     groups: Vec<MetaGroupId>,
     all: Vec<MetaGroupId>,
     after: Option<StripeId>,
@@ -74,7 +73,7 @@ impl RowScan {
         Self { metadata: metadata.clone(), selectors, fallback, groups, all, after: None }
     }
 
-    /// The next rows, of one index group; `None` after the last. After an error it goes on where it was.
+    /// Returns the next page, from a single index group, or `None` at the end. After an error, the next call resumes at the same position.
     pub(crate) async fn next(&mut self) -> Result<Option<Vec<StripeRow>>, RowsError> {
         while let Some(group) = self.next_group() {
             let page = match self.by_selectors(group).await? {
@@ -92,7 +91,7 @@ impl RowScan {
         Ok(None)
     }
 
-    /// When a group was split meanwhile, rows may have been met in neither: all are walked through again.
+    /// Restarts the scan if a group was split during it, since rows may have been missed in both halves.
     fn next_group(&mut self) -> Option<MetaGroupId> {
         if self.groups.is_empty() && !self.selectors.is_empty() {
             let now = self.metadata.index_groups();
@@ -103,8 +102,7 @@ impl RowScan {
         self.groups.last().copied()
     }
 
-    /// `None` while the cluster is upgraded to the level at which tables have a secondary index, and until that is complete; and for too many
-    /// placement groups.
+    /// Returns `None` if the cluster's level has no secondary index, if the index is incomplete, or if too many placement groups are selected.
     async fn by_selectors(&self, group: MetaGroupId) -> Result<Option<StripePage<StripeRow>>, RowsError> {
         if self.metadata.level() == Level::FIRST
             || prefers_full_scan(&self.selectors, self.metadata.map().groups.len())
@@ -171,7 +169,7 @@ mod tests {
         }
     }
 
-    /// An object of one stripe for each placement group; the shard 3 of every second one is on target 77.
+    /// Puts a single-stripe object into each placement group. In every second one, shard 3 is on target 77.
     async fn put_into(metadata: &Metadata, groups: u32) {
         let name = BucketName::new("bucket").unwrap();
         let create = ClusterCommand::CreateBucket { name, owner: "root".to_owned(), created_ms: 1 };
@@ -229,7 +227,7 @@ mod tests {
         let shard_override =
             [StripeSelector::OverrideFrom(GroupId(8), three), StripeSelector::OverrideFrom(GroupId(8), five)];
         let started = Instant::now();
-        // Until the table is listed, which takes a moment, all of them come.
+        // Until the secondary index is complete, the scan returns all rows.
         while groups_at(&shard_override).await != [8] {
             assert!(started.elapsed() < TIMEOUT);
             tokio::time::sleep(Duration::from_millis(50)).await;
@@ -243,7 +241,7 @@ mod tests {
             (0..40).step_by(2).collect::<Vec<_>>()
         );
         assert_eq!(groups_at(&[]).await, []);
-        // The map has no groups yet, so that any number is a large part of them.
+        // The map has no groups yet, so any count is a large share of them.
         let from_seven =
             |count: u32| (7..7 + count).map(GroupId).map(StripeSelector::Group).collect::<Vec<_>>();
         assert_eq!(groups_at(&from_seven(256)).await, (7..40).collect::<Vec<_>>());

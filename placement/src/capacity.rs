@@ -1,7 +1,6 @@
-//! How much can still be stored, given the free space of each node.
+//! Estimates how much can still be stored, given each node's free space.
 //!
-//! It is less than what is free together: a stripe has one shard on each of 14 nodes, so the small ones bound it. New stripes are spread as widely as
-//! the nodes with room allow, down to what each has to survive ([`min_node_tolerance`]); then PUTs are refused, whatever is free on the others.
+//! This is less than the total free space: a stripe has one shard on each of 14 nodes, so the smallest ones limit it. New stripes are spread as widely as the nodes with free space allow, down to the minimum tolerance ([`min_node_tolerance`]). After that, PUTs are rejected even if other nodes have space.
 
 use crate::redundancy::{even_node_tolerance, min_node_tolerance};
 use crate::tolerance::Tolerance;
@@ -10,19 +9,18 @@ use tenfour_types::limits::TOTAL_SHARDS;
 /// Bytes of shards that can still be stored.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct FreeCapacity {
-    /// Until PUTs are refused.
+    /// Bytes until PUTs are rejected.
     pub shard_bytes: u64,
-    /// Of that, what survives the loss of as many nodes as it can where none is full.
+    /// The part of `shard_bytes` that can be stored with the same node tolerance as when no node is full.
     pub widest_bytes: u64,
 }
 
-/// The room on nodes that have so many bytes free each, full ones among them.
+/// Returns the usable capacity, given the free bytes of each node, including full ones.
 pub fn free_capacity(free: &[u64]) -> FreeCapacity {
     capacity_for_tolerances(free, even_node_tolerance(free.len()), min_node_tolerance(free.len()))
 }
 
-/// The same, given the free bytes of each disk of each node. In small clusters a few full disks can stop writes although every node has
-/// free space, because stripes must also keep the [floor](Tolerance::floor) for disks.
+/// Like `free_capacity`, given the free bytes of each disk of each node. In small clusters a few full disks can stop writes although every node has free space, because stripes must also keep the [floor](Tolerance::floor) for disks.
 pub fn free_capacity_by_disk(free: &[Vec<u64>]) -> FreeCapacity {
     let sum = |disks: &Vec<u64>| disks.iter().copied().fold(0, u64::saturating_add);
     let by_nodes = free_capacity(&free.iter().map(sum).collect::<Vec<_>>());
@@ -49,7 +47,7 @@ pub fn free_capacity_by_disk(free: &[Vec<u64>]) -> FreeCapacity {
     }
 }
 
-/// The room in failure domains of one kind, while stripes survive the loss of `widest` of them, and of `last`.
+/// Returns the capacity of one kind of failure domain: `widest_bytes` while stripes survive `widest` losses, and `shard_bytes` while they survive `last`.
 fn capacity_for_tolerances(free: &[u64], widest: usize, last: usize) -> FreeCapacity {
     let mut left = free.to_vec();
     left.sort_unstable_by(|a, b| b.cmp(a));
@@ -59,24 +57,23 @@ fn capacity_for_tolerances(free: &[u64], widest: usize, last: usize) -> FreeCapa
         if even_node_tolerance(left.len()) >= widest {
             free_capacity.widest_bytes = free_capacity.shard_bytes;
         }
-        // The last one is full. Of 14 or more only so many are not that the others cannot do without it.
+        // The last domain is now full. With 14 or more, `fill` stops only when at most 13 have space left.
         left.truncate((left.len() - 1).min(TOTAL_SHARDS - 1));
     }
     free_capacity
 }
 
-/// Shards that every one of so many nodes has of each stripe, and how many nodes have one more.
+/// Returns the number of shards of a stripe that each node gets, and how many nodes get one more.
 fn shares(nodes: usize) -> (u64, u64) {
     ((TOTAL_SHARDS / nodes) as u64, (TOTAL_SHARDS % nodes) as u64)
 }
 
-/// Takes what stripes can have that are spread over all these nodes, or 14 of them, and says how many bytes that is. The emptiest node comes first,
-/// before and after.
+/// Fills the nodes with stripes spread over all of them (or 14 of them), and returns the bytes used. `left` is sorted by descending free space, before and after.
 fn fill(left: &mut [u64]) -> u64 {
     let (each, more) = shares(left.len());
     let (max, min) = (left.first().copied().unwrap_or(0), left.last().copied().unwrap_or(0));
     let total = left.iter().fold(0, |sum: u64, free| sum.saturating_add(*free));
-    // What the nodes have beyond their share, one more for each stripe at most.
+    // A node's space beyond its base share, capped at one extra shard per stripe.
     let excess = |free: u64, stripes: u64, level: u64| {
         u128::from(free.saturating_sub(stripes.saturating_mul(each)).saturating_sub(level).min(stripes))
     };
@@ -86,7 +83,7 @@ fn fill(left: &mut [u64]) -> u64 {
     };
     let stripes_max = (total / TOTAL_SHARDS as u64).min(min.checked_div(each).unwrap_or(u64::MAX));
     let stripes = max_satisfying(stripes_max, |stripes| fits(stripes, 0));
-    // The emptiest nodes have one more, so that all come to be as full.
+    // The extra shards go to the emptiest nodes, which levels their free space.
     let level = max_satisfying(max, |level| fits(stripes, level));
     for free in left.iter_mut() {
         let used = stripes.saturating_mul(each).saturating_add(excess(*free, stripes, level) as u64);
@@ -96,7 +93,7 @@ fn fill(left: &mut [u64]) -> u64 {
     stripes.saturating_mul(TOTAL_SHARDS as u64)
 }
 
-/// The highest number up to `most` for which something holds that holds for 0 and for all below it.
+/// Binary search for the highest number up to `max` that satisfies a monotonic predicate, which must hold for 0.
 fn max_satisfying(max: u64, predicate: impl Fn(u64) -> bool) -> u64 {
     let (mut low, mut high) = (0, max);
     while low < high {
@@ -124,12 +121,12 @@ mod tests {
         );
         assert_eq!(free_capacity(&[vec![0; 11], vec![3072; 3]].concat()), FreeCapacity::default());
         assert_eq!(free_capacity(&nodes(14, 0)).widest_bytes, 640 * 14);
-        // Seven large ones take two shards of each stripe when the small ones are full.
+        // Once the small nodes are full, the seven large ones take two shards of each stripe.
         let half = free_capacity(&nodes(7, 7));
         assert_eq!(half, FreeCapacity { shard_bytes: 640 * 14 + (3072 - 640) * 7, widest_bytes: 640 * 14 });
-        // Where there are more than fourteen, the small ones are left out of some stripes.
+        // With more than fourteen nodes, some stripes skip the small ones.
         assert_eq!(free_capacity(&nodes(13, 3)).widest_bytes, 13 * 640 / 11 * 14);
-        // Of few nodes less is asked.
+        // Small clusters have a lower minimum tolerance.
         assert_eq!(free_capacity(&[100; 3]).shard_bytes, 21 * 14);
         assert_eq!((free_capacity(&[]), free_capacity(&[140]).shard_bytes), (FreeCapacity::default(), 140));
     }
@@ -146,7 +143,7 @@ mod tests {
         assert_eq!(left(&[&[700; 8], &[700, 0], &[700, 0], &[700, 0]]), 0);
     }
 
-    /// Stripe by stripe as they are written: over all nodes with room, the emptiest first.
+    /// Writes stripes one at a time over all nodes with space, emptiest first, and returns their number.
     fn simulate_fill(free: &[u64]) -> u64 {
         let (mut left, mut stripes) = (free.to_vec(), 0);
         loop {

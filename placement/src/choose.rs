@@ -1,6 +1,6 @@
-//! Choices that a gateway makes for one stripe: its placement group, and which targets replace absent ones.
+//! A gateway's placement choices for one stripe: its placement group, and substitutes for unavailable targets.
 //!
-//! Nothing here waits or asks anybody: what is usable is what the map says, and what just failed is what the caller says.
+//! Nothing here blocks or does I/O. The map says which targets are usable, and the caller says which have just failed.
 
 use crate::map::{ClusterMap, NodeState, PlacementGroup, Target, TargetState};
 use crate::mix;
@@ -10,12 +10,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use tenfour_types::limits::TOTAL_SHARDS;
 use tenfour_types::{GroupId, NodeId, ShardIndex, TargetId};
 
-/// Rows looked at before one that is not whole is taken.
+/// Number of placement groups sampled before settling for one with unusable targets.
 const ROWS_TRIED_MAX: u64 = 16;
 
 impl ClusterMap {
-    /// The row for a new stripe: uniformly one of those with all 14 targets usable; when none of a few tried is whole, the
-    /// one of them with the most usable targets. `None` when there are no groups.
+    /// Chooses the placement group for a new stripe, uniformly among those whose 14 targets are all usable. If a few samples find none, returns the sample with the most usable targets. Returns `None` if there are no groups.
     pub fn choose_group(&self, seed: u64) -> Option<GroupId> {
         let group_count = self.groups.len() as u64;
         let usable =
@@ -34,8 +33,7 @@ impl ClusterMap {
         best.map(|(_, group)| group)
     }
 
-    /// The shards that have to go elsewhere for a stripe on these targets to be spread as evenly over the nodes with room as can be: some, while slots are
-    /// still on their way to nodes that came.
+    /// Returns the shards that must be placed elsewhere to spread a stripe on these targets as evenly as possible over the nodes with space. Non-empty while slots are still moving to new nodes.
     pub fn overcrowded_shards(
         &self,
         targets: &[TargetId; TOTAL_SHARDS],
@@ -60,12 +58,9 @@ impl ClusterMap {
             .collect()
     }
 
-    /// Who takes the shards of `absent`, one after the other, when the stripe's other shards are on `others`: for each the open target that
-    /// keeps the stripe spread widest (a node that it does not use yet before one that it does, then racks, then targets), by chance
-    /// among equals, in proportion to their weights and to the part of each that `room` says is free.
+    /// Chooses a substitute target for each shard in `absent`, given that the stripe's other shards are on `others`. Each goes to the available target that spreads the stripe most widely: by nodes first, then racks, then targets. Ties are broken at random, in proportion to weight times the free fraction reported by `space`.
     ///
-    /// Where there is no room, in that sense, nothing goes. `None` when no target is left. Whoever names a target in `others` that merely
-    /// might have a shard has its node avoided as long as there are others.
+    /// A target for which `space` returns 0 is never chosen. Returns `None` if no target is left. `others` may include targets that only might hold a shard; their nodes are avoided while there are alternatives.
     pub fn substitutes(
         &self,
         others: &[TargetId],
@@ -109,7 +104,7 @@ struct Location<'a> {
 }
 
 impl Location<'_> {
-    /// Shards of a stripe that are on the node, in the rack and on the target. They are counted here, since a stripe has few and a map many targets.
+    /// Counts the stripe's shards on this node, rack and target. Iterates over the shards, since a stripe has few and a map has many targets.
     fn crowding(&self, used: &[Location<'_>]) -> Crowding {
         let in_rack = used.iter().filter(|other| other.rack == self.rack);
         in_rack.fold((0, 0, 0), |(on_node, in_rack, on_target), other| {
@@ -119,7 +114,7 @@ impl Location<'_> {
     }
 }
 
-/// The least crowded of some targets with shares; among equals by chance, in proportion to their shares.
+/// Picks the least crowded target. Ties are broken at random, in proportion to the shares.
 fn pick_least_crowded<'a>(
     shares: &[(Location<'a>, u64)],
     used: &[Location<'_>],

@@ -1,30 +1,28 @@
-//! How many placement groups a cluster has.
+//! Chooses the number of placement groups for a cluster.
 
 use tenfour_types::Level;
 use tenfour_types::level::MANY_GROUPS;
 use tenfour_types::limits::TOTAL_SHARDS;
 
-/// Slots that a target should have at least, so that its share can be fine-tuned to a percent.
+/// Minimum slots per target, so that its share can be adjusted in steps of one percent.
 const SLOTS_PER_TARGET: usize = 100;
 const GROUPS_MIN: usize = 64;
 const GROUPS_MAX: usize = 8192;
-/// The most that metadata replicas of any version lay.
+/// Maximum number of groups that metadata replicas of every version accept.
 const LEGACY_GROUPS_MAX: usize = 16_384;
-/// The same from [`MANY_GROUPS`] on.
+/// Maximum from level [`MANY_GROUPS`] on.
 const MANY_GROUPS_MAX: usize = 131_072;
-/// Such numbers are rounded up to a multiple of this: every process holds the map.
+/// Counts above the legacy maximum are rounded up to a multiple of this, not to a power of two, because every process holds the map.
 const MANY_GROUPS_STEP: usize = 1024;
 
-/// Placement groups for a cluster that begins with so many targets: a power of two, 64 to 8,192, with 100 slots or more per
-/// target as far as that goes.
+/// Returns the default number of placement groups for a new cluster: a power of two from 64 to 8,192, with at least 100 slots per target where that range allows.
 pub fn default_group_count(targets: usize) -> usize {
     recommended_group_count(targets, Level::FIRST).min(GROUPS_MAX)
 }
 
-/// The same up to [`group_count_max`], for whoever asks for groups: replicas that choose the number themselves all have to choose the same, whatever their
-/// version.
+/// Like `default_group_count`, but up to [`group_count_max`]. For callers that request an explicit count: the default cannot change, because replicas of all versions must compute the same one.
 ///
-/// A lost target is rebuilt by as many others as it had slots. With a bound that is too low for the cluster, more nodes would make that slower.
+/// A lost target is rebuilt by as many targets as it had slots. With too few groups for the cluster, adding nodes would make that slower.
 pub fn recommended_group_count(targets: usize, level: Level) -> usize {
     let count = targets.saturating_mul(SLOTS_PER_TARGET).div_ceil(TOTAL_SHARDS);
     match count.clamp(GROUPS_MIN, group_count_max(level)) {
@@ -33,7 +31,7 @@ pub fn recommended_group_count(targets: usize, level: Level) -> usize {
     }
 }
 
-/// The most placement groups that a cluster of this level lays.
+/// Returns the maximum number of placement groups at this level.
 pub fn group_count_max(level: Level) -> usize {
     if level < MANY_GROUPS { LEGACY_GROUPS_MAX } else { MANY_GROUPS_MAX }
 }

@@ -1,7 +1,6 @@
-//! What changed from one cluster map to a later one: little, mostly, beside a map of thousands of disks.
+//! Deltas between cluster maps, which are usually tiny compared with a map of thousands of disks.
 //!
-//! Invariant: [`MapDelta::apply`] gives exactly the later map, byte for byte, or an error. It says so itself: who has another map under
-//! the same epoch, as after metadata was restored, is told by the checksum.
+//! Invariant: [`MapDelta::apply`] returns exactly the later map, byte for byte, or an error. A checksum detects a different base map with the same epoch, as can occur after a metadata restore.
 
 use crate::map::{ClusterMap, Node, PlacementGroup, Slot, Target};
 use crate::mix;
@@ -10,24 +9,24 @@ use std::collections::BTreeMap;
 use tenfour_types::limits::TOTAL_SHARDS;
 use tenfour_types::{Epoch, GroupId, NodeId, ShardIndex, TargetId, Wire};
 
-/// The step from one map to a later one.
+/// The changes from one map to a later one.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct MapDelta {
     from_epoch: Epoch,
     to_epoch: Epoch,
-    /// Nodes that came or changed; `None` for those that went.
+    /// Added or changed nodes; `None` for removed ones.
     nodes: BTreeMap<NodeId, Option<Node>>,
-    /// The same of targets.
+    /// Added or changed targets; `None` for removed ones.
     targets: BTreeMap<TargetId, Option<Target>>,
-    /// How many placement groups there are then.
+    /// Number of placement groups in the later map.
     groups: u32,
     /// Slots that are new or changed, in order.
     slots: Vec<ChangedSlot>,
-    /// Of the later map.
+    /// Checksum of the later map.
     checksum: u64,
 }
 
-/// A slot as it is then.
+/// A slot's value in the later map.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 struct ChangedSlot {
     group: GroupId,
@@ -35,17 +34,17 @@ struct ChangedSlot {
     slot: Slot,
 }
 
-/// Why a difference does not lead on from a map: the whole map is needed.
+/// Why a delta cannot be applied. The caller must fetch the whole map.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum DeltaError {
-    /// It begins at another epoch.
+    /// The delta starts at a different epoch.
     EpochMismatch,
-    /// What comes out is not the later map: it was made from another one.
+    /// The result is not the later map, so the delta was computed from a different base map.
     ChecksumMismatch,
 }
 
 impl MapDelta {
-    /// The step from `old` to `new`.
+    /// Computes the delta from `old` to `new`.
     pub fn between(old: &ClusterMap, new: &ClusterMap) -> Self {
         let mut slots: Vec<ChangedSlot> = Vec::new();
         for (position, row) in new.groups.iter().enumerate() {
@@ -71,23 +70,22 @@ impl MapDelta {
         }
     }
 
-    /// The epoch of the map that it leads on from.
+    /// Returns the epoch of the base map.
     pub fn from_epoch(&self) -> Epoch {
         self.from_epoch
     }
 
-    /// The epoch that it leads to.
+    /// Returns the epoch of the resulting map.
     pub fn to_epoch(&self) -> Epoch {
         self.to_epoch
     }
 
-    /// The later map.
+    /// Applies the delta to `old`, and returns the later map.
     pub fn apply(&self, old: &ClusterMap) -> Result<ClusterMap, DeltaError> {
         Self::apply_all([self], old)
     }
 
-    /// The map behind several steps, each of which begins where the one before ends. Only the last one's result is checked: it cannot be right when
-    /// one before was wrong.
+    /// Applies consecutive deltas. Only the final checksum is verified, since any earlier error carries through to it.
     pub fn apply_all<'a>(
         steps: impl IntoIterator<Item = &'a Self>,
         old: &ClusterMap,
@@ -107,7 +105,7 @@ impl MapDelta {
         if map.epoch != self.from_epoch {
             return Err(DeltaError::EpochMismatch);
         }
-        // All slots of a new row are named: no number alone makes a large table.
+        // A delta lists every slot of a new group, so a bogus count alone cannot cause a large allocation.
         let groups: usize = self.groups as usize;
         if groups.saturating_sub(map.groups.len()) > self.slots.len() / TOTAL_SHARDS {
             return Err(DeltaError::ChecksumMismatch);
@@ -143,7 +141,7 @@ fn apply_changes<K: Ord + Copy, V: Clone>(map: &mut BTreeMap<K, V>, diff_entries
     }
 }
 
-/// Of a map's bytes.
+/// Checksums the encoded map.
 fn checksum(map: &ClusterMap) -> u64 {
     let bytes: Vec<u8> = map.to_bytes();
     let (words, rest) = bytes.as_chunks::<8>();

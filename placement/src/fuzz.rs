@@ -1,16 +1,15 @@
-//! What must hold of any bytes that are taken for a cluster map: a fuzz target, which a plain test replays over `fuzz/corpus`.
+//! Fuzz target for cluster maps. An ordinary test replays it over `fuzz/corpus`.
 //!
-//! A map that decodes may be any map: name targets that are not there, weigh them absurdly, list a node in no rack. Whatever is asked
-//! of it is answered without a panic, and what is planned for it keeps what `plan` promises.
+//! A map that decodes may be arbitrary: it may reference missing targets, have absurd weights, or list a node without a rack. No query on it may panic, and plans for it must still meet the guarantees of `plan`.
 
 use crate::{ClusterMap, PlacementGroup, rebalance};
 use tenfour_types::{Digest, GroupId, LeaseId, MetaGroupId, Override, ShardIndex, StripeId, StripeRow, Wire};
 
-/// Above these, planning takes too long to be done millions of times.
+/// Above these limits, planning is too slow for millions of runs.
 const ROWS_MAX: usize = 8;
 const TARGETS_MAX: usize = 32;
 
-/// Cluster maps, as members are sent them.
+/// Checks a cluster map in its wire encoding.
 pub fn map(bytes: &[u8]) -> bool {
     let Ok(map) = ClusterMap::from_bytes(bytes) else { return false };
     let encoded = map.to_bytes();
@@ -56,7 +55,7 @@ fn stripe(map: &ClusterMap, group: GroupId) -> StripeRow {
     StripeRow { id, group, epoch: map.epoch, data_bytes: 1, live_bytes: 1, digests, overrides }
 }
 
-/// Every slot goes to a target that may have slots, if there is one, and what was there before is on its chain or poisoned.
+/// Checks that rebalancing assigns every slot to an eligible target, if there is one, and that refills and stepwise moves are consistent with it.
 fn check_replan(map: &ClusterMap) {
     let rows = rebalance(&map.groups, map);
     assert_eq!(rows.len(), map.groups.len());

@@ -1,11 +1,8 @@
-//! Rebalancing after a change that loses nothing: a few slots at a time, so that repair traffic never floods the cluster.
+//! Gradual rebalancing after changes that lose no data. Slots move a few at a time, so that repair traffic never floods the cluster.
 //!
-//! What a loss asks for happens at once ([`crate::refill`]). All else (targets came, are drained, weigh something else, or stand in
-//! another rack) is what [`rebalance`] would make of the table: [`next_moves`] says which part of it comes next, and is asked again
-//! when that part is whole, by the map as it is then. [`replace_node`] and [`return_slots`] are the two changes for which the places are known.
+//! Lost slots are reassigned immediately ([`crate::refill`]). For all other changes (new or draining targets, new weights or racks), [`rebalance`] defines the goal, and [`next_moves`] returns the next batch towards it. It is called again with the current map when that batch is repaired. [`replace_node`] and [`return_slots`] handle the two changes whose destinations are known in advance.
 //!
-//! Invariants: the slots of a row that have to move go together, so that on the way no row is narrower than before or after; a slot that is not whole
-//! stays where it is until it is, so that what was copied is not copied again; nothing is moved to a node that is away.
+//! Invariants: the slots of one row move together, so that no row is narrower in between than before or after. A slot does not move again until it is repaired, so that no data is copied twice. Nothing moves to a node that is down.
 
 use crate::map::{ClusterMap, NodeState, PlacementGroup, Slot, TargetState};
 use crate::moves::{Move, diff};
@@ -16,41 +13,40 @@ use std::collections::BTreeMap;
 use tenfour_types::limits::TOTAL_SHARDS;
 use tenfour_types::{NodeId, TargetId};
 
-/// Slots that may be on their way at once, at least; more in a large table.
+/// Lower bound on the default limit of concurrent slot moves.
 const CONCURRENT_MOVES_MIN: usize = 256;
-/// The part of all slots that may be on their way at once.
+/// By default, one in this many slots may be moving at once.
 const CONCURRENT_MOVES_DIVISOR: usize = 32;
-/// The part of those at once that begins though too many are not whole.
+/// Divides the concurrency limit to give the budget of `extra_moves`.
 const EXTRA_MOVES_DIVISOR: usize = 8;
 
-/// The moves that a change still asks for.
+/// The moves still needed to balance the map.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct PendingMoves {
-    /// Slots that still have to begin to move, those of `next` among them.
+    /// Number of moves not yet started, including those in `next`.
     pub remaining: usize,
-    /// Those that begin now.
+    /// The moves to start now.
     pub next: Vec<Move>,
 }
 
 impl ClusterMap {
-    /// The number of slots that are not whole: on their way, or being rebuilt.
+    /// Returns the number of slots that are being moved or rebuilt.
     pub fn slots_moving(&self) -> usize {
         self.groups.iter().flat_map(|row| &row.slots).filter(|slot| !slot.sources.is_empty()).count()
     }
 
-    /// How many slots may be on their way at once, unless an operator says otherwise.
+    /// Returns the default limit on concurrent slot moves.
     pub fn max_concurrent_moves(&self) -> usize {
         (self.groups.len() * TOTAL_SHARDS / CONCURRENT_MOVES_DIVISOR).max(CONCURRENT_MOVES_MIN)
     }
 }
 
-/// The moves that come next while at most `limit_for` slots are on their way; the rows that survive the fewest losses first.
+/// Returns the next moves, keeping about `max_concurrent` slots in motion. Rows that tolerate the fewest node losses come first.
 pub fn next_moves(map: &ClusterMap, max_concurrent: usize) -> PendingMoves {
     select_moves(map, max_concurrent.saturating_sub(map.slots_moving()), |_| true)
 }
 
-/// A few moves that do not wait for those on their way: some of these may never be whole, since their targets are full or their stripes
-/// cannot be read. They go only to targets that less than half of an equal share of `limit_for` is on its way to, which bounds them.
+/// Returns a few moves beyond the concurrency limit, because moves in progress may be stuck on full targets or unreadable stripes. To bound them, they go only to targets with fewer incoming slots than half of an equal share of `max_concurrent`.
 pub fn extra_moves(map: &ClusterMap, max_concurrent: usize) -> PendingMoves {
     let mut arriving: BTreeMap<TargetId, usize> = BTreeMap::new();
     let moving = map.groups.iter().flat_map(|row| &row.slots).filter(|slot| !slot.sources.is_empty());
@@ -69,7 +65,7 @@ fn select_moves(map: &ClusterMap, mut budget: usize, accepts: impl Fn(TargetId) 
     }
     let is_ready = |step: &Move| {
         let is_repaired = map.row(step.group).is_some_and(|row| row.slot(step.index).sources.is_empty());
-        // Copied from ten others instead of one: for a drain, not for the balance.
+        // Moving off an unusable target means reading ten shards instead of one. That is worth it for a drain, but not for balance.
         let is_leaving = map.targets.get(&step.from).is_none_or(|target| target.state != TargetState::Up);
         is_repaired && accepts(step.to) && map.is_usable(step.to) && (is_leaving || map.is_usable(step.from))
     };
@@ -89,8 +85,7 @@ fn select_moves(map: &ClusterMap, mut budget: usize, accepts: impl Fn(TargetId) 
     PendingMoves { remaining: left, next }
 }
 
-/// The rows after one node took the place of another: its targets get the other's slots, by their weights, and nothing else moves.
-/// Without a target to take them, the rows stay as they are.
+/// Returns the rows after node `to` replaces node `from`. The slots of `from` are distributed over the targets of `to` by weight, and nothing else moves. If `to` has no suitable target, the rows are unchanged.
 pub fn replace_node(map: &ClusterMap, from: NodeId, to: NodeId) -> Vec<PlacementGroup> {
     let replacements: Vec<_> = map
         .targets
@@ -105,7 +100,7 @@ pub fn replace_node(map: &ClusterMap, from: NodeId, to: NodeId) -> Vec<Placement
             if map.node_of(slot.target) != Some(from) {
                 continue;
             }
-            // Shards of one stripe on different disks before all else; then slots by weight.
+            // Prefer different disks for the shards of one stripe, then balance slots by weight.
             let by_load = |&replacement: &usize| {
                 let weight =
                     u64::from(replacements.get(replacement).map_or(1, |(_, target)| target.weight.max(1)));
@@ -125,8 +120,7 @@ pub fn replace_node(map: &ClusterMap, from: NodeId, to: NodeId) -> Vec<Placement
     rows
 }
 
-/// The rows after a node came back that was out and has its shards still: slots that left it and are not whole elsewhere yet return to
-/// it, as far as no row gets narrower.
+/// Returns the rows after a node that was out comes back with its shards. Slots that left it and are not yet repaired elsewhere return to it, unless that would narrow a row.
 pub fn return_slots(map: &ClusterMap, node: NodeId) -> Vec<PlacementGroup> {
     let domains = Domains::for_eligible_targets(map);
     let is_on_node = |id: &_| {
@@ -156,7 +150,7 @@ pub fn return_slots(map: &ClusterMap, node: NodeId) -> Vec<PlacementGroup> {
 }
 
 impl Slot {
-    /// The slot after its move to another target.
+    /// Returns this slot after a move to `target`.
     pub fn moved_to(&self, target: TargetId, map: &ClusterMap) -> Self {
         successor(self, target, map)
     }

@@ -1,23 +1,20 @@
-//! The cluster map: nodes, targets, and the table of placement groups, versioned by an epoch.
+//! The cluster map: nodes, targets and placement groups, versioned by an epoch.
 //!
-//! It is a value. Who may change it, and how a new epoch reaches everybody, is the metadata service's business. A map that
-//! was decoded may name targets or nodes that it does not contain; they count as unusable, nothing panics.
+//! The map is a plain value; the metadata service changes and distributes it. A decoded map may reference targets or nodes that it does not contain. These count as unusable, and never cause a panic.
 
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use tenfour_types::limits::TOTAL_SHARDS;
 use tenfour_types::{Epoch, GroupId, NodeId, ShardIndex, StripeRow, TargetId, Wire};
 
-/// One version of what the cluster consists of and where shards belong.
+/// One version of the cluster's topology and shard placement.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct ClusterMap {
-    /// The version; counts up with every change.
+    /// Increases with every change.
     pub epoch: Epoch,
-    /// The storage servers.
     pub nodes: BTreeMap<NodeId, Node>,
-    /// Their disks.
     pub targets: BTreeMap<TargetId, Target>,
-    /// The placement groups: a group's id is its position.
+    /// The placement groups, indexed by id.
     pub groups: Vec<PlacementGroup>,
 }
 
@@ -28,67 +25,63 @@ impl Wire for ClusterMap {
 /// One storage server.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Node {
-    /// Where its shard service listens, in order of preference: `shm:/path`, `tcp:ip:port`.
+    /// Endpoints of its shard service, in order of preference: `shm:/path`, `tcp:ip:port`.
     pub endpoints: Vec<String>,
-    /// The failure domain above it; nodes of one rack may fail together.
+    /// The node's failure domain: nodes in one rack may fail together.
     pub rack: String,
-    /// Whether it is there.
     pub state: NodeState,
 }
 
-/// Whether a node is there.
+/// Availability of a node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum NodeState {
-    /// Speaks.
+    /// Sending heartbeats.
     Up,
-    /// Silent: it is not asked, but its shards stay where they are, since it is expected back.
+    /// Not responding. It gets no requests, but keeps its slots, since it is expected back.
     Down,
-    /// Being replaced: its slots move elsewhere.
+    /// Taken out of the cluster; its slots move elsewhere.
     Out,
 }
 
 /// One disk of one node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Target {
-    /// The server it is in.
     pub node: NodeId,
-    /// Its share of the data relative to the others', by convention its capacity in GiB; at least 1.
+    /// Its share of the data relative to other targets; at least 1. By convention, its capacity in GiB.
     pub weight: u32,
-    /// Whether it may be used.
     pub state: TargetState,
 }
 
-/// Whether a target may be used.
+/// Service state of a target.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum TargetState {
     /// In service.
     Up,
-    /// A flush failed, or its folder was taken away: never written again; its slots move elsewhere.
+    /// A flush failed, or its directory disappeared. It is never written again, and its slots move elsewhere.
     Poisoned,
-    /// Being taken out on purpose: its slots move elsewhere.
+    /// Taken out deliberately; its slots move elsewhere.
     Out,
-    /// Being emptied: it serves what it holds, its slots move elsewhere a few at a time, and it is given no others.
+    /// Being emptied. It serves its shards and gets no new slots, while its slots move elsewhere a few at a time.
     Draining,
-    /// New, and not let in yet: it has no slots.
+    /// New and not yet admitted; it has no slots.
     Held,
 }
 
 impl TargetState {
-    /// Whether it serves what it holds, if only to be emptied.
+    /// Whether the target serves its shards. Includes draining and held targets.
     pub fn is_in_service(self) -> bool {
         matches!(self, Self::Up | Self::Draining | Self::Held)
     }
 }
 
-/// A placement group: shard *i* of each of its stripes lives on the target of slot *i*.
+/// A placement group: shard *i* of each of its stripes is stored on the target of slot *i*.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct PlacementGroup {
-    /// In the order of shard indexes.
+    /// Indexed by shard index.
     pub slots: [Slot; TOTAL_SHARDS],
 }
 
 impl PlacementGroup {
-    /// The slot of a shard.
     pub fn slot(&self, index: ShardIndex) -> &Slot {
         &self.slots[index.get()]
     }
@@ -97,15 +90,14 @@ impl PlacementGroup {
 /// The placement of one shard index in a group.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Slot {
-    /// Where shards of this index are written, and read first.
+    /// Where shards of this index are written, and looked for first.
     pub target: TargetId,
-    /// While the slot is not whole: where its shards were before, the latest first, lost targets among them; empty once repair
-    /// has said that all of its shards are on `target`.
+    /// The slot's previous targets, most recent first, including lost ones. Cleared once repair reports that all its shards are on `target`.
     pub sources: Vec<TargetId>,
 }
 
 impl ClusterMap {
-    /// Whether a target can be asked: in service, if only to be emptied, on a node that is up.
+    /// Whether a target can serve requests: it is in service (possibly draining), and its node is up.
     pub fn is_usable(&self, target: TargetId) -> bool {
         self.targets.get(&target).is_some_and(|target| {
             target.state.is_in_service()
@@ -113,31 +105,29 @@ impl ClusterMap {
         })
     }
 
-    /// Whether a target can be given shards that belong elsewhere.
+    /// Whether a target can take shards as a substitute for another.
     pub fn accepts_shards(&self, target: TargetId) -> bool {
         self.is_usable(target)
             && self.targets.get(&target).is_some_and(|target| target.state == TargetState::Up)
     }
 
-    /// How many slots name one of these targets, as their target or as one of their sources.
+    /// Counts the slots that have one of these targets as their target or as a source.
     pub fn slots_referencing(&self, targets: &[TargetId]) -> usize {
         let references =
             |slot: &&Slot| std::iter::once(&slot.target).chain(&slot.sources).any(|id| targets.contains(id));
         self.groups.iter().flat_map(|row| &row.slots).filter(references).count()
     }
 
-    /// The node that a target is in.
+    /// Returns the node that a target belongs to.
     pub fn node_of(&self, target: TargetId) -> Option<NodeId> {
         self.targets.get(&target).map(|target| target.node)
     }
 
-    /// A placement group.
     pub fn row(&self, group: GroupId) -> Option<&PlacementGroup> {
         self.groups.get(group.0 as usize)
     }
 
-    /// The targets on which a shard may be found, best first: the stripe's override alone, if it has one, else its
-    /// slot's target and then the earlier ones while the slot moves. They need not be usable; poisoned ones come last.
+    /// Returns the targets on which a shard may be found, best first: the stripe's override if there is one, otherwise the slot's target followed by its sources. They may be unusable; poisoned ones come last.
     pub fn holders(&self, row: &StripeRow, index: ShardIndex) -> impl Iterator<Item = TargetId> {
         let overridden = row.override_for(index);
         let slot = if overridden.is_none() { self.row(row.group).map(|row| row.slot(index)) } else { None };
@@ -149,18 +139,17 @@ impl ClusterMap {
         all.filter(|target| !self.is_lost(*target)).chain(lost)
     }
 
-    /// Where a shard belongs: the target of its slot, whatever an override says.
+    /// Returns a shard's home: the target of its slot, ignoring overrides.
     pub fn home(&self, row: &StripeRow, index: ShardIndex) -> Option<TargetId> {
         self.row(row.group).map(|row| row.slot(index).target)
     }
 
-    /// Whether what a target held counts as lost. Its disk may still give some of it, which is asked for when nothing better is left.
+    /// Whether a target's shards count as lost. Its disk may still be readable, and is tried as a last resort.
     pub fn is_lost(&self, target: TargetId) -> bool {
         self.targets.get(&target).is_some_and(|target| target.state == TargetState::Poisoned)
     }
 
-    /// A target in service that holds a slot's shards, as far as the map can know. While the slot is not whole, those written since it
-    /// moved are on its target alone, and the others on any of its sources: all of them have to be in service.
+    /// Returns a usable target that holds a slot's shards, as far as the map can tell. While the slot is moving, new shards are only on its target and older ones may be on any source, so all of these must be usable.
     pub fn guaranteed_holder(&self, slot: &Slot) -> Option<TargetId> {
         let mut all = std::iter::once(&slot.target).chain(&slot.sources);
         let first = slot.sources.first().unwrap_or(&slot.target);

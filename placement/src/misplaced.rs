@@ -1,6 +1,6 @@
-//! Misplaced shards, which are on another target than the one of their slot: which of them may stay there, and which should move.
+//! Decides which misplaced shards (those not on their slot's target) may stay where they are, and which should move.
 //!
-//! A shard returns to its slot's target as soon as that has room. Until then, many shards of one stripe may be on few nodes, and be lost with them.
+//! A shard returns to its slot's target as soon as that has space. Until then, many shards of one stripe may be concentrated on a few nodes, and be lost together.
 
 use crate::map::{ClusterMap, NodeState, TargetState};
 use crate::redundancy::node_tolerance;
@@ -9,17 +9,14 @@ use tenfour_types::limits::TOTAL_SHARDS;
 use tenfour_types::{NodeId, Override, ShardIndex, StripeRow, TargetId};
 
 impl ClusterMap {
-    /// Whether a stripe would survive the loss of fewer nodes if all its shards were on their slots' targets, as it may while slots are moving to new nodes. Then a shard
-    /// stays where it is, if that target is to keep what it has.
+    /// Whether a misplaced shard should stay where it is: its current target still accepts shards, and the stripe would tolerate fewer node losses with all shards at home. This can happen while slots are moving to new nodes.
     pub fn should_stay_misplaced(&self, row: &StripeRow, index: ShardIndex) -> bool {
         let homes = ShardIndex::all().filter_map(|index| self.node_of(self.home(row, index)?));
         row.override_for(index).is_some_and(|misplaced| self.accepts_shards(misplaced))
             && node_tolerance(homes) < self.redundancy(row).survives
     }
 
-    /// Whether a stripe would survive the loss of fewer nodes if a slot that is on its way were called whole now: the slot's new target may be on a node that
-    /// holds a misplaced shard, and with it more of the stripe than can be lost. That passes when the misplaced shards are home. Those whose homes take none
-    /// (`takes` says which do) are not waited for.
+    /// Whether marking a moving slot as repaired now would reduce the number of node losses that the stripe survives. The slot's new target may be on a node that also holds a misplaced shard, until that shard returns home. Misplaced shards whose homes accept no shards (according to `accepts`) are not waited for.
     pub fn move_reduces_tolerance(
         &self,
         row: &StripeRow,
@@ -42,12 +39,11 @@ impl ClusterMap {
             let holders = ShardIndex::all().filter_map(holder).filter(|target| self.is_usable(*target));
             node_tolerance(holders.filter_map(|target| self.node_of(target)))
         };
-        // The other slots of the row may be called whole before this one, or after it.
+        // The group's other slots may be marked repaired before or after this one.
         survives(&|other| other == index).min(survives(&|_| true)) < survives(&|_| false)
     }
 
-    /// Which shards of a stripe have to go to other targets, so that it misses fewer, or survives the loss of more nodes: only misplaced ones, whose
-    /// slot's target has no room. Everybody who asks with the same map and the same room gets the same answer.
+    /// Returns the moves that leave a stripe with fewer missing shards, or able to survive more node losses. Only misplaced shards that cannot return home are moved. The result is deterministic for a given map and `has_space`.
     pub fn respread_misplaced(
         &self,
         row: &StripeRow,
@@ -74,7 +70,7 @@ impl ClusterMap {
         if is_better { moves.into_iter().collect() } else { Vec::new() }
     }
 
-    /// Whether what a target held has to be rebuilt elsewhere. It is not while its node is merely silent.
+    /// Whether a target's shards must be rebuilt elsewhere. False while its node is only down.
     fn needs_rebuild(&self, target: TargetId) -> bool {
         self.targets.get(&target).is_none_or(|target| {
             matches!(target.state, TargetState::Poisoned | TargetState::Out)
@@ -82,7 +78,7 @@ impl ClusterMap {
         })
     }
 
-    /// The next shard to go: one whose target is given up, to any; else from the node that has the most of this stripe, to one that has at least two fewer.
+    /// Picks the next move: a shard on a lost target, to any target; otherwise a shard from the node with the most shards of this stripe, to a node with at least two fewer.
     fn next_respread_move(
         &self,
         row: &StripeRow,
@@ -128,7 +124,7 @@ mod tests {
         }
     }
 
-    /// A stripe whose shards are all on some nodes in turn.
+    /// Returns a stripe whose shards are placed round-robin on the given nodes.
     fn stripe(map: &ClusterMap, on: &[u32]) -> StripeRow {
         let id = StripeId { meta_group: MetaGroupId(1), lease: LeaseId(1), counter: 7 };
         let (digests, group, epoch) = ([Digest([0; 16]); 14], GroupId(0), Epoch(1));
@@ -191,7 +187,7 @@ mod tests {
             let moves = spread(&map);
             assert!(matches!(moves[..], [(moved, TargetId(16 | 17))] if moved == index), "{moves:?}");
             assert_eq!(map.respread_misplaced(&row, |_| true), [], "the shard can return home instead");
-            // Also where only a node has room that holds others of its shards.
+            // Also when only one target has space.
             assert_eq!(
                 map.respread_misplaced(&row, |target| target == TargetId(16)),
                 [(index, TargetId(16))]
@@ -213,7 +209,7 @@ mod tests {
         assert!(moved.overrides.iter().all(|misplaced| !map.should_stay_misplaced(&moved, misplaced.index)));
     }
 
-    /// A node died while stripes were stored, and is back in another zone: each placement group moves a slot for that.
+    /// A node died while stripes were being stored, and comes back in another zone, so each placement group moves a slot.
     #[test]
     fn slot_move_is_incomplete_while_it_reduces_tolerance() {
         let mut map = ClusterMap::default();
@@ -236,7 +232,7 @@ mod tests {
                 [&before, &map].iter().all(|map| map.home(&home, *index) == Some(TargetId(1)))
             };
             let index = ShardIndex::all().find(is_on_node).unwrap();
-            // The others were durable before it died.
+            // The other shards were durable before the node died.
             let others = ShardIndex::all().filter(|other| *other != index);
             let others: Vec<TargetId> = others.filter_map(|other| before.home(&home, other)).collect();
             let space = |target| u64::from(target != TargetId(1));

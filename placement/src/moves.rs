@@ -1,22 +1,18 @@
-//! Which slots differ between two tables of placement groups.
+//! Compares two tables of placement groups.
 
 use crate::map::PlacementGroup;
 use tenfour_types::{GroupId, ShardIndex, TargetId};
 
-/// One slot that moves.
+/// A slot's move from one target to another.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Move {
-    /// The row.
     pub group: GroupId,
-    /// The slot in it.
     pub index: ShardIndex,
-    /// Where its shards were.
     pub from: TargetId,
-    /// Where they go.
     pub to: TargetId,
 }
 
-/// The slots whose target differs between two tables, in order; rows that only one of them has are not compared.
+/// Returns the slots whose target differs between two tables, in order. Rows present in only one table are ignored.
 pub fn diff(old: &[PlacementGroup], new: &[PlacementGroup]) -> Vec<Move> {
     let mut moves = Vec::new();
     for (group, (old, new)) in old.iter().zip(new).enumerate() {

@@ -1,13 +1,11 @@
-//! Which rows there are, and how they change when targets come and go.
+//! Plans the rows of the placement table, and updates them when targets are added or removed.
 //!
-//! Three steps, the same for a first plan (a table with every slot vacant) and for a change (vacant where a target left):
-//! 1. *fill*: each vacant slot gets the least crowded target, among equals the least loaded, among equals one by chance;
-//! 2. *widen*: where the failure domains now allow a wider row, slots move until the row is as wide as can be;
-//! 3. *balance*: slots move from loaded to idle targets in rows that stay as wide, over a few intermediate targets if need be.
+//! The same three steps apply to an initial plan (all slots vacant) and to a change (vacant where a target left):
+//! 1. *fill*: each vacant slot gets the least crowded target; ties go to the least loaded, then to a pseudo-random draw;
+//! 2. *widen*: where the failure domains now allow a wider row, slots move until the row is as wide as possible;
+//! 3. *balance*: slots move from loaded to idle targets without narrowing any row, via a few intermediate targets if needed.
 //!
-//! The chance is a draw by group and target, as in rendezvous hashing, so the rows of one target have partners everywhere and
-//! its repair reads from everybody. Load is slots per weight; the bound on width comes before it. Nothing moves that does not
-//! have to: a slot keeps its position and, unless one of the three steps needs it, its target.
+//! The draw is a hash of group and target, as in rendezvous hashing, so each target shares rows with many others and its repair reads from all of them. Load is slots per unit of weight; width takes priority over it. Movement is minimal: a slot keeps its position, and keeps its target unless one of the three steps needs to change it.
 
 use crate::map::{ClusterMap, PlacementGroup, Slot};
 use crate::mix;
@@ -18,21 +16,19 @@ use std::collections::BTreeSet;
 use tenfour_types::TargetId;
 use tenfour_types::limits::TOTAL_SHARDS;
 
-/// Earlier holders that a slot may have before it is no longer moved for the balance alone.
+/// A slot with this many sources is no longer moved just for balance.
 const CHAIN_MAX: usize = 4;
-/// Loads that differ by less than this part (a sixteenth) are balanced. Evening out the rest could move nearly half as much
-/// again as has to be moved, where racks of unequal size bound who may take whose slots.
+/// Loads within a sixteenth of each other count as balanced. Evening out the rest could cause nearly 50% more moves, where unequal racks restrict which targets can exchange slots.
 const BALANCE_TOLERANCE_DIVISOR: u64 = 16;
-/// Targets on the way of one balancing exchange.
+/// Maximum number of exchanges in one balancing path.
 const PATH_MAX: usize = 3;
-/// Rounds of balancing; the second finds little, the last nothing.
+/// Maximum number of balancing rounds. Typically the second finds little, and the last nothing.
 const BALANCE_ROUNDS_MAX: usize = 4;
 const VACANT: u32 = u32::MAX;
 
-/// The rows of a new cluster; none when the map has no target that shards may live on.
+/// Plans the rows of a new cluster. Returns none if the map has no eligible target.
 ///
-/// For any number of nodes from one up, every row is as wide as can be, and targets have slots in proportion to their
-/// weights as far as the width allows.
+/// For any number of nodes, every row is as wide as possible, and targets get slots in proportion to their weights as far as the width allows.
 pub fn plan(map: &ClusterMap, group_count: usize) -> Vec<PlacementGroup> {
     let domains = Domains::for_eligible_targets(map);
     if domains.targets.is_empty() {
@@ -47,12 +43,9 @@ pub fn plan(map: &ClusterMap, group_count: usize) -> Vec<PlacementGroup> {
     table.rows.iter().map(|row| PlacementGroup { slots: row.each_ref().map(slot) }).collect()
 }
 
-/// The rows after targets came, went, or changed their weight: as wide and balanced as a new plan, with nearly as little
-/// moved as possible: within 1.3 of what the target or node that came or went holds, up to about 1.5 where racks of unequal
-/// size leave so little choice that others' shares shift too. A slot that moves remembers where its shards may still be
-/// ([`Slot::sources`]).
+/// Returns the rows after targets were added, removed or reweighted: as wide and balanced as a new plan, with close to minimal movement. At most 1.3 times the slots of the added or removed target or node move, or about 1.5 times where unequal racks force other shares to shift too. A moved slot records where its shards may still be ([`Slot::sources`]).
 ///
-/// Without any target that shards may live on, the rows stay as they are.
+/// If there is no eligible target, the rows are unchanged.
 pub fn rebalance(old: &[PlacementGroup], map: &ClusterMap) -> Vec<PlacementGroup> {
     let domains = Domains::for_eligible_targets(map);
     if domains.targets.is_empty() {
@@ -65,10 +58,9 @@ pub fn rebalance(old: &[PlacementGroup], map: &ClusterMap) -> Vec<PlacementGroup
     successors(old, &Table::settled(&domains, rows, movable), map)
 }
 
-/// The rows after targets were lost or nodes taken out: their slots, and no others, go to the targets that keep the rows widest, at once.
-/// What a better balance asks for comes later, step by step ([`crate::next_moves`]).
+/// Returns the rows after targets were lost or nodes taken out. Only their slots move, all at once, to the targets that keep the rows widest. Rebalancing follows later, step by step ([`crate::next_moves`]).
 ///
-/// Without any target that may be given slots, the rows stay as they are.
+/// If there is no eligible target, the rows are unchanged.
 pub fn refill(old: &[PlacementGroup], map: &ClusterMap) -> Vec<PlacementGroup> {
     let domains = Domains::for_holding_targets(map);
     if !domains.targets.iter().any(|place| place.is_open) {
@@ -89,8 +81,7 @@ fn successors(old: &[PlacementGroup], table: &Table<'_>, map: &ClusterMap) -> Ve
     old.iter().zip(&table.rows).map(moved).collect()
 }
 
-/// A slot that goes from where it is to `target`, and the chain of those that held its shards. A lost target stays on it, though it
-/// has nothing to give: a chain that is empty would say that the slot is whole.
+/// Returns the slot after a move to `target`, with the old target added to its sources. Lost targets stay in the sources, because an empty list would mean that the slot is repaired.
 pub(crate) fn successor(old: &Slot, target: TargetId, map: &ClusterMap) -> Slot {
     if old.target == target {
         return old.clone();
@@ -101,14 +92,14 @@ pub(crate) fn successor(old: &Slot, target: TargetId, map: &ClusterMap) -> Slot 
     Slot { target, sources: known.filter(|&id| seen.insert(id)).collect() }
 }
 
-/// A table in the making; targets are dense numbers.
+/// A placement table under construction. Targets are dense indexes into `domains`.
 struct Table<'a> {
     domains: &'a Domains,
     rows: Vec<[u32; TOTAL_SHARDS]>,
-    /// As it was at first: moving a slot that moves anyway costs nothing.
+    /// The initial rows. Reassigning a slot that is already moving costs nothing extra.
     origin: Vec<[u32; TOTAL_SHARDS]>,
     movable: Vec<[bool; TOTAL_SHARDS]>,
-    /// Slots of each target.
+    /// Number of slots per target.
     load: Vec<u64>,
 }
 
@@ -157,7 +148,7 @@ impl<'a> Table<'a> {
         }
     }
 
-    /// The least crowded target; among equals the least loaded, among equals the one that wins the draw.
+    /// Returns the least crowded target. Ties go to the least loaded, then to the lowest draw.
     fn best_for(&self, group: usize, counts: &Counts<'_>) -> usize {
         let drawn =
             |target: usize| (target, mix(&[group as u64, u64::from(self.domains.targets[target].id.0)]));
@@ -181,7 +172,7 @@ impl<'a> Table<'a> {
         }
     }
 
-    /// The exchange that makes a row wider by the most; among equals it moves what moves anyway, then from the most loaded target.
+    /// Returns the exchange that widens a row the most. Ties go to slots that are already moving, then to the most loaded target.
     fn best_widening_swap(&self, group: usize, counts: &mut Counts<'_>) -> Option<(usize, usize)> {
         let exchange = |position: usize| {
             let from = self.rows[group][position] as usize;
@@ -217,7 +208,7 @@ impl<'a> Table<'a> {
             let mut moved = false;
             while let Some(source) = self.most_loaded(&stuck) {
                 if !self.can_unload(source) {
-                    // Nor can those that have less.
+                    // Then no less loaded target can be unloaded either.
                     stuck[source] = true;
                     break;
                 }
@@ -242,8 +233,7 @@ impl<'a> Table<'a> {
         (0..self.load.len()).filter(|&target| !stuck[target] && self.load[target] > 0).max_by(by_load)
     }
 
-    /// The shortest way to take one slot off a target so that the balance gets better and no row gets narrower: the
-    /// exchanges, in different rows; none when there is no way.
+    /// Finds the shortest chain of exchanges, in distinct rows, that takes one slot off `source` and improves the balance without narrowing any row. Empty if there is none.
     fn find_unload_path(
         &self,
         source: usize,
@@ -278,8 +268,7 @@ impl<'a> Table<'a> {
         Vec::new()
     }
 
-    /// Takes those out of `others`, by rack, that could have a slot of `from` with its row as wide as before, and calls `visit` for each
-    /// with the first such slot; slots that move anyway come first. `counts` are empty before and after.
+    /// Removes from `others` (grouped by rack) each target that could take a slot of `from` without changing the row's width, and calls `visit` with it and the first such slot. Slots that are already moving are tried first. `counts` is empty before and after.
     fn exchanges(
         &self,
         from: usize,
@@ -301,7 +290,7 @@ impl<'a> Table<'a> {
                 row.iter().for_each(|&target| counts.add(target));
                 counts.remove(from);
                 let crowding = counts.crowding(from);
-                // Racks with more or fewer shards of the row are left out as a whole: where racks are of unequal size, those are most, for nearly every slot.
+                // Skip whole racks with a different shard count. With unequal racks, that excludes most targets for nearly every slot.
                 for (_, others) in others.iter_mut().filter(|(rack, _)| counts.in_rack(*rack) == crowding.1) {
                     found.extend(others.extract_if(.., |to| counts.crowding(*to) == crowding));
                 }
@@ -316,12 +305,12 @@ impl<'a> Table<'a> {
         }
     }
 
-    /// Whether a slot of a target would be better off on any other.
+    /// Whether moving a slot from `source` to any other target would improve the balance.
     fn can_unload(&self, source: usize) -> bool {
         (0..self.load.len()).any(|target| self.improves_balance(source, target))
     }
 
-    /// Whether a slot going from one target to another lowers the worse of the two loads by more than the tolerance.
+    /// Whether moving one slot between two targets lowers the higher of their loads by more than the tolerance.
     fn improves_balance(&self, from: usize, to: usize) -> bool {
         let new_load = self.load[to] + 1;
         self.cmp_load((to, new_load + new_load / BALANCE_TOLERANCE_DIVISOR), (from, self.load[from])).is_lt()
@@ -336,7 +325,7 @@ impl<'a> Table<'a> {
         self.rows[group][position] != self.origin[group][position]
     }
 
-    /// Puts a target in a slot and returns the one that was there (the new one, if none).
+    /// Assigns a slot to `target`. Returns the previous target, or `target` if the slot was vacant.
     fn put(&mut self, (group, position): SlotPosition, target: usize) -> usize {
         let before = std::mem::replace(&mut self.rows[group][position], target as u32);
         self.load[target] += 1;
@@ -347,26 +336,26 @@ impl<'a> Table<'a> {
         before as usize
     }
 
-    /// Counts the shards of a row.
+    /// Adds a row's shards to `counts`.
     fn count(&self, group: usize, counts: &mut Counts<'_>) {
         let row = self.rows[group].iter().filter(|number| **number != VACANT);
         row.for_each(|number| counts.add(*number as usize));
     }
 
-    /// Takes them out again: counts are as large as the cluster, and a row is not.
+    /// Removes a row's shards from `counts`. Cheaper than resetting it, since its size is that of the cluster.
     fn uncount(&self, group: usize, counts: &mut Counts<'_>) {
         let row = self.rows[group].iter().filter(|number| **number != VACANT);
         row.for_each(|number| counts.remove(*number as usize));
     }
 }
 
-/// How much wider a row gets when a shard goes from one crowd to another: nodes, then racks, then targets.
+/// Returns the gain in width when a shard's crowding changes from `now` to `then`, for nodes, racks and targets.
 fn spread_gain(now: Crowding, then: Crowding) -> (i32, i32, i32) {
     let less = |now: u16, then: u16| i32::from(now) - i32::from(then);
     (less(now.0, then.0), less(now.1, then.1), less(now.2, then.2))
 }
 
-/// The exchanges that lead from `source` to `end`; none when two of them are in one row, since each was checked on its own.
+/// Returns the exchanges from `source` to `end`. Empty if two are in the same row, since each was validated on its own.
 fn trace_path(
     source: usize,
     end: usize,

@@ -1,29 +1,28 @@
-//! Targets by their load, so that a row finds those that it gets without a look at all of them for each slot.
+//! Ranks targets by load, so that filling a row does not scan all targets for each slot.
 //!
-//! Invariant: [`Ranking::next`] gives the open target that a look at all would find, or none: the least crowded, among equals the least loaded, among
-//! equals the one that wins the draw.
+//! Invariant: [`Ranking::next`] returns either `None` or the same open target as a full scan: the least crowded, then the least loaded, then the one with the lowest draw.
 
 use crate::spread::{Counts, Domains};
 use crate::{mix, mix_in};
 use std::collections::BTreeMap;
 use tenfour_types::TargetId;
 
-/// Targets that are drawn for a row, about: so many that racks from which it has enough already seldom have all of them.
+/// Approximate number of candidates drawn per row. Large enough that they are rarely all in racks that the row has already used enough.
 const CANDIDATES_PER_ROW: usize = 64;
 
-/// The open targets of a table, and the best of them for one row after the other.
+/// The open targets of a table by load, and the best candidates for the current row.
 pub(crate) struct Ranking<'a> {
     domains: &'a Domains,
-    /// Each with its number, by slots per weight.
+    /// Targets and their dense indexes, keyed by slots per weight.
     by_load: BTreeMap<u128, Vec<(TargetId, u32)>>,
-    /// Where each target is in the list of its load.
+    /// Each target's position in its `by_load` list.
     positions: Vec<usize>,
-    /// The first of all for the row, in order: place of the load among all loads, draw, number.
+    /// The best targets for the current row, sorted, as (rank of load, draw, dense index).
     candidates: Vec<(u32, u64, u32)>,
 }
 
 impl<'a> Ranking<'a> {
-    /// Of targets with so many slots each.
+    /// Ranks the open targets, given each target's slot count.
     pub(crate) fn new(domains: &'a Domains, slots: &[u64]) -> Self {
         let positions = vec![0; domains.targets.len()];
         let mut ranking = Self {
@@ -46,7 +45,7 @@ impl<'a> Ranking<'a> {
         same_load.push((target.id, number as u32));
     }
 
-    /// An open target has got one more than so many slots.
+    /// Records that an open target with `slots` slots has gained one.
     pub(crate) fn add_slot(&mut self, number: usize, slots: u64) {
         let before = load(slots, self.domains.targets[number].weight);
         if let Some(same_load) = self.by_load.get_mut(&before) {
@@ -62,13 +61,13 @@ impl<'a> Ranking<'a> {
         self.insert(number, slots + 1);
     }
 
-    /// Begins with a row.
+    /// Draws the candidates for a row.
     pub(crate) fn draw(&mut self, group: usize) {
         self.candidates.clear();
         let row = mix(&[group as u64]);
         for (load, same_load) in (0..).zip(self.by_load.values()) {
             let missing = CANDIDATES_PER_ROW.saturating_sub(self.candidates.len());
-            // Draws are spread evenly: about as many as are missing are below this.
+            // Draws are uniform, so about `missing` of them fall below this threshold.
             let max_draw = match same_load.len() > missing {
                 true => u64::MAX / same_load.len() as u64 * missing as u64,
                 false => u64::MAX,
@@ -82,7 +81,7 @@ impl<'a> Ranking<'a> {
         self.candidates.sort_unstable();
     }
 
-    /// The next target of the row whose other shards are counted, on a node that has none of them; `None` when it has to be looked for among all.
+    /// Returns the next target for the row in `counts`, on a node that the row does not use yet. `None` means that a full scan is needed.
     pub(crate) fn next(&self, counts: &Counts<'_>) -> Option<usize> {
         let least = counts.min_crowding_on_unused()?;
         let mut numbers = self.candidates.iter().map(|(_, _, number)| *number as usize);
@@ -90,7 +89,7 @@ impl<'a> Ranking<'a> {
     }
 }
 
-/// Slots per weight with one slot more, in parts so small that different loads never come out as equal: weights have 32 bits.
+/// Returns slots per weight after adding one slot, in fixed point. Weights have 32 bits, so different loads never round to the same value.
 fn load(slots: u64, weight: u64) -> u128 {
     (u128::from(slots + 1) << 64) / u128::from(weight)
 }

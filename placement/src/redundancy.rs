@@ -1,36 +1,34 @@
-//! The redundancy of a stripe by the map: which shards are missing, and how many nodes may still fail.
+//! A stripe's redundancy according to the map: how many shards are missing, and how many more nodes may fail.
 //!
-//! The map knows which targets are there, not which shards are on them: damage that nobody has found yet does not count. While
-//! a slot is not whole, its shards may be where they were before or on the slot's target: nothing counts before it is certain.
+//! The map knows the state of targets, not of shards, so undetected damage is not counted. While a slot is moving, a shard may be on its target or on a source, and counts only if it is certain to be available.
 
 use crate::map::ClusterMap;
 use std::collections::BTreeMap;
 use tenfour_types::limits::{DATA_SHARDS, TOTAL_SHARDS};
 use tenfour_types::{NodeId, ShardIndex, StripeRow, TargetId};
 
-/// Nodes, and disks, that a new stripe survives the loss of, however many disks are full; fewer only where there are too few for it.
+/// Number of node losses, and of disk losses, that a new stripe must survive however many disks are full. Lower only in clusters too small for it.
 pub(crate) const MIN_TOLERANCE_WHEN_FULL: usize = 2;
 
 /// The redundancy of one stripe.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Redundancy {
-    /// Shards that no target in service is certain to hold.
+    /// Shards that no usable target is certain to hold.
     pub missing: usize,
-    /// Shards that are on another target than their slot's.
+    /// Shards that are not on their slot's target.
     pub misplaced: usize,
-    /// Further nodes, whichever they are, that may be lost; `None` when the stripe cannot be read now.
+    /// Number of further arbitrary nodes that may be lost; `None` if the stripe is unreadable now.
     pub survives: Option<usize>,
 }
 
 impl Redundancy {
-    /// Whether all 14 shards are there, each on its slot's target.
+    /// Whether all 14 shards are available, each on its slot's target.
     pub fn is_full(&self) -> bool {
         (self.missing, self.misplaced) == (0, 0)
     }
 }
 
 impl ClusterMap {
-    /// The redundancy of a stripe.
     pub fn redundancy(&self, row: &StripeRow) -> Redundancy {
         let found: Vec<TargetId> =
             ShardIndex::all().filter_map(|index| self.shard_holder(row, index)).collect();
@@ -39,7 +37,7 @@ impl ClusterMap {
         Redundancy { missing, misplaced: row.overrides.len(), survives: node_tolerance(nodes) }
     }
 
-    /// A target in service that holds a shard, as far as the map can know.
+    /// Returns a usable target that holds the shard, as far as the map can tell.
     fn shard_holder(&self, row: &StripeRow, index: ShardIndex) -> Option<TargetId> {
         match row.override_for(index) {
             Some(misplaced) => Some(misplaced).filter(|target| self.is_usable(*target)),
@@ -48,13 +46,12 @@ impl ClusterMap {
     }
 }
 
-/// How many more nodes, whichever they are, may be lost of those that hold a stripe's shards (each named once for each
-/// shard); `None` when there are fewer than 10 shards.
+/// Returns how many arbitrary nodes a stripe can lose, given the node of each shard. `None` if there are fewer than 10 shards.
 pub fn node_tolerance(holders: impl Iterator<Item = NodeId>) -> Option<usize> {
     losses_survived(holders)
 }
 
-/// The same for any kind of failure domain.
+/// Like `node_tolerance`, for any kind of failure domain.
 pub(crate) fn losses_survived<D: Ord>(holders: impl Iterator<Item = D>) -> Option<usize> {
     let mut shards: BTreeMap<D, usize> = BTreeMap::new();
     holders.for_each(|domain| *shards.entry(domain).or_default() += 1);
@@ -67,13 +64,13 @@ pub(crate) fn losses_survived<D: Ord>(holders: impl Iterator<Item = D>) -> Optio
     Some(lost.count())
 }
 
-/// How many nodes, whichever they are, may be lost of so many that a stripe is spread over as evenly as can be.
+/// Returns how many arbitrary nodes a stripe can lose if it is spread evenly over `nodes` nodes.
 pub fn even_node_tolerance(nodes: usize) -> usize {
     let holders = (0..TOTAL_SHARDS).filter_map(|shard| shard.checked_rem(nodes));
     node_tolerance(holders.map(|node| NodeId(node as u32))).unwrap_or(0)
 }
 
-/// How many nodes a new stripe has to survive at least, where so many are up, full or not: disks that are full narrow it to that, and no further.
+/// Returns the minimum number of node losses that a new stripe must survive with `nodes_up` nodes up, full or not. Full disks may narrow a stripe only this far.
 pub fn min_node_tolerance(nodes_up: usize) -> usize {
     even_node_tolerance(nodes_up).min(MIN_TOLERANCE_WHEN_FULL)
 }

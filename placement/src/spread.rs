@@ -1,40 +1,38 @@
-//! How wide a row is spread: shards counted per target, node and rack.
+//! Measures how widely a row is spread, by counting its shards per target, node and rack.
 //!
-//! "Most even" means the smallest sum of squares. The three sums are compared nodes first, then racks, then targets; since the
-//! domains nest, a row that no single exchange makes wider is as wide as a row can be (the sums are M-natural-convex over a
-//! laminar family: Murota, *Discrete Convex Analysis*, 2003), so looking at single exchanges is enough.
+//! "Most even" means the smallest sum of squares. The three sums are compared in the order nodes, racks, targets. Since the domains nest, a row that no single exchange can widen is optimal (the sums are M-natural-convex over a laminar family: Murota, *Discrete Convex Analysis*, 2003), so checking single exchanges is enough.
 
 use crate::map::{ClusterMap, NodeState, TargetState};
 use std::collections::BTreeMap;
 use tenfour_types::TargetId;
 
-/// The targets that may have slots, with their domains as dense numbers.
+/// The targets that may hold slots, and their failure domains, as dense indexes.
 pub(crate) struct Domains {
     pub(crate) targets: Vec<DomainTarget>,
     nodes: Vec<DomainNode>,
-    /// Of each rack, how many nodes have targets that may be given slots.
+    /// Per rack, the number of nodes with open targets.
     open_nodes: Vec<u32>,
 }
 
-/// One node: its rack, and its targets that may be given slots.
+/// A node's rack and its open targets.
 struct DomainNode {
     rack: usize,
     open: Vec<usize>,
 }
 
-/// One target, with the numbers of its node and rack.
+/// A target, with the indexes of its node and rack.
 #[derive(Clone, Copy)]
 pub(crate) struct DomainTarget {
     pub(crate) id: TargetId,
     pub(crate) weight: u64,
-    /// Whether it may be given slots.
+    /// Whether the target may get new slots.
     pub(crate) is_open: bool,
     node: usize,
     rack: usize,
 }
 
 impl Domains {
-    /// The targets of a map that shards may live on: not those being replaced, but those of a silent node, which is expected back.
+    /// Returns the targets eligible for slots. Excludes nodes that are out, but includes nodes that are down, since those are expected back.
     pub(crate) fn for_eligible_targets(map: &ClusterMap) -> Self {
         Self::new(map, |id| {
             map.targets.get(&id).is_some_and(|target| {
@@ -44,7 +42,7 @@ impl Domains {
         })
     }
 
-    /// The same, and those that are being emptied or were not let in yet: their slots count, and they get no more.
+    /// Like `for_eligible_targets`, plus draining and held targets. Their slots count, but they get no new ones.
     pub(crate) fn for_holding_targets(map: &ClusterMap) -> Self {
         Self::new(map, |id| {
             map.targets.get(&id).is_some_and(|target| {
@@ -54,7 +52,7 @@ impl Domains {
         })
     }
 
-    /// The targets of a map that pass a filter, in the order of their ids.
+    /// Returns the targets that `accept` selects, in id order.
     pub(crate) fn new(map: &ClusterMap, accept: impl Fn(TargetId) -> bool) -> Self {
         let mut node_numbers = BTreeMap::new();
         let mut rack_numbers = BTreeMap::new();
@@ -82,7 +80,7 @@ impl Domains {
         Self { targets, nodes, open_nodes }
     }
 
-    /// The targets of each rack, in order, with the number of the rack.
+    /// Returns each rack's index and its targets, in order.
     pub(crate) fn targets_of_racks(&self) -> Vec<(usize, Vec<usize>)> {
         let mut racks: Vec<_> = (0..self.open_nodes.len()).map(|rack| (rack, Vec::new())).collect();
         for (number, target) in self.targets.iter().enumerate() {
@@ -95,7 +93,7 @@ impl Domains {
         !self.nodes[node].open.is_empty()
     }
 
-    /// The number of a target, if it is among them.
+    /// Returns a target's dense index, if it is included.
     pub(crate) fn find(&self, id: TargetId) -> Option<usize> {
         self.targets.binary_search_by_key(&id, |target| target.id).ok()
     }
@@ -107,11 +105,11 @@ pub(crate) struct Counts<'a> {
     target: Vec<u16>,
     node: Vec<u16>,
     rack: Vec<u16>,
-    /// Of each rack, how many nodes with open targets have no shard.
+    /// Per rack, the number of nodes that have open targets and no shard of the row.
     unused: Vec<u32>,
 }
 
-/// What one more shard costs in spread: smaller is wider. Shards already on the node, the rack and the target, in that order.
+/// The cost of adding a shard to a target: the shards already on its node, in its rack and on the target itself. Lower is wider.
 pub(crate) type Crowding = (u16, u16, u16);
 
 impl<'a> Counts<'a> {
@@ -151,17 +149,17 @@ impl<'a> Counts<'a> {
         (self.node[at.node], self.rack[at.rack], self.target[target])
     }
 
-    /// Shards in a rack, by its number.
+    /// Returns the number of shards in a rack.
     pub(crate) fn in_rack(&self, rack: usize) -> u16 {
         self.rack[rack]
     }
 
-    /// How much one more shard crowds the open targets that it crowds the least; none when no target is open.
+    /// Returns the lowest crowding of any open target, or `None` if there is none.
     pub(crate) fn min_crowding(&self) -> Option<Crowding> {
         self.min_crowding_on_unused().or_else(|| self.least_crowded().map(|(least, _)| least))
     }
 
-    /// The same of targets on nodes without a shard; none when every open node has one. Found without a look at all nodes: a row touches few racks.
+    /// Like `min_crowding`, for nodes without a shard; `None` if every open node has one. Scans racks instead of nodes, and can stop early because a row uses few racks.
     pub(crate) fn min_crowding_on_unused(&self) -> Option<Crowding> {
         let mut least = None;
         for (&in_rack, _) in self.rack.iter().zip(&self.unused).filter(|(_, unused)| **unused > 0) {
@@ -173,9 +171,9 @@ impl<'a> Counts<'a> {
         least.map(|in_rack| (0, in_rack, 0))
     }
 
-    /// The open targets that one more shard crowds the least, and how much it does; none when no target is open.
+    /// Returns the lowest crowding and the open targets that have it, or `None` if no target is open.
     ///
-    /// Node by node, since its targets differ in nothing but their own shards: a map has ten times as many targets.
+    /// Compares nodes first, since a node's targets differ only in their own shard counts, and a map has about ten times as many targets as nodes.
     pub(crate) fn least_crowded(&self) -> Option<(Crowding, impl Iterator<Item = usize> + Clone)> {
         let nodes = self.domains.nodes.iter().zip(&self.node).filter(|(node, _)| !node.open.is_empty());
         let crowds = nodes.map(|(node, &on_node)| (on_node, self.rack[node.rack], &node.open));

@@ -41,7 +41,7 @@ impl Tolerance {
         Self::for_shards(&shards).unwrap_or_default()
     }
 
-    /// The lower number of nodes, and the lower number of disks.
+    /// Returns the minimum of both tolerances, for nodes and disks separately.
     pub fn lowest(self, other: Self) -> Self {
         Self { nodes: self.nodes.min(other.nodes), disks: self.disks.min(other.disks) }
     }
@@ -51,7 +51,7 @@ impl Tolerance {
         self.lowest(other) == other
     }
 
-    /// What a new stripe must keep of this tolerance when disks are full. A write that cannot keep it is rejected.
+    /// Returns the tolerance that a new stripe must keep when disks are full. A write that cannot keep it is rejected.
     pub fn floor(self) -> Self {
         self.lowest(Self { nodes: MIN_TOLERANCE_WHEN_FULL, disks: MIN_TOLERANCE_WHEN_FULL })
     }
@@ -61,7 +61,7 @@ impl Tolerance {
         PARITY_SHARDS.checked_div(self.nodes).unwrap_or(TOTAL_SHARDS)
     }
 
-    /// The same for a disk.
+    /// The most shards of one stripe that a disk may hold to keep this tolerance.
     pub fn shards_per_disk(self) -> usize {
         PARITY_SHARDS.checked_div(self.disks).unwrap_or(TOTAL_SHARDS)
     }

@@ -1,4 +1,4 @@
-//! The future of one posted operation. Dropping it stops the wait, never the operation.
+//! The future of a posted operation. Dropping it stops waiting, but does not cancel the operation.
 
 use crate::OperationError;
 use crate::domain::OpenLink;
@@ -9,15 +9,12 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use tokio::sync::oneshot;
 
-/// Resolves when the peer has executed the operation: a WRITE is placed in its memory, a READ's bytes are here, a message
-/// was taken into its receive queue. Says nothing of durability.
+/// Resolves when the peer has executed the operation: a WRITE is in its memory, a READ's bytes have arrived, or a message is in its receive queue. This does not imply durability.
 ///
-/// On `shm`, only a completion that is awaited costs a wake-up. Who learns of the outcome from the peer's next message anyway
-/// may hold it until then, or drop it at once: the operation's memory is let go when the next event of the connection is
-/// handled, when someone waits for memory of the pool, or after a second at the latest.
+/// On `shm`, a completion costs a wake-up only if it is awaited. A caller that learns the outcome from the peer's next message may keep it until then, or drop it at once. The operation's memory is released when the connection's next event is handled, when a task waits for pool memory, or after at most a second.
 pub struct Completion<T> {
     receiver: oneshot::Receiver<Result<T, OperationError>>,
-    /// Whom to tell that someone waits; taken when it was told or is no longer needed.
+    /// Used to tell the connection that a task is waiting. Taken once that is done or no longer needed.
     interest: Option<Interest>,
 }
 

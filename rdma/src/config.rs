@@ -1,57 +1,55 @@
-//! What a domain is opened with, and the bounds of the fabric.
+//! Domain configuration and the fabric's limits.
 
 use crate::{ClusterKey, Provider};
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::Duration;
 use tenfour_types::{Scaled, WireEncryption};
 
-/// Longest message of one SEND, bytes.
+/// Maximum size of one SEND, in bytes.
 pub const MESSAGE_BYTES_MAX: usize = 16 << 10;
-/// Longest private data of a connection request or its answer, bytes (what RDMA connection management carries).
+/// Maximum private data in a connection request or response, in bytes. This is the limit of RDMA connection management.
 pub const PRIVATE_DATA_BYTES_MAX: usize = 56;
-/// For a grant that ends with its connection at the latest, and by no clock.
+/// Expiry for a grant that has no time limit, and ends with its connection at the latest.
 pub const WHILE_CONNECTED: Duration = Duration::MAX;
-/// Operations of one connection that may be outstanding; more wait for a place.
+/// Maximum outstanding operations per connection. Further posts wait.
 pub(crate) const SEND_QUEUE_OPERATIONS: usize = 128;
-/// Messages and immediates of one connection that may wait for `recv`; beyond it the receiver is not ready.
+/// Maximum messages and immediates per connection waiting for `recv`. Beyond this, the receiver is not ready.
 pub(crate) const RECEIVE_QUEUE_ENTRIES: usize = 256;
-/// Grants of one connection that may exist at once.
+/// Maximum concurrent grants per connection.
 pub(crate) const GRANTS_MAX: usize = 4096;
-/// Connections of one domain; more are refused. A gateway has one to each node, and sometimes a second that is about to replace it.
+/// Maximum connections per domain; more are rejected. A gateway has one per node, and sometimes a second that is about to replace it.
 pub(crate) const CONNECTIONS_MAX: usize = 4096;
-/// Connection requests of one listener that may be in their handshake or wait for `accept`.
+/// Maximum connection requests per listener that are in their handshake or waiting for `accept`.
 pub(crate) const INCOMING_MAX: usize = 256;
-/// An incoming connection has so long to prove the key and say what it wants.
+/// Time for an incoming connection to authenticate and send its request.
 pub(crate) const HANDSHAKE_DEADLINE: Duration = Duration::from_secs(5);
 
-/// How to open a [`crate::Domain`].
+/// Options for opening a [`crate::Domain`].
 #[derive(Clone, Debug)]
 pub struct DomainConfig {
-    /// What carries its connections: each is made with the provider of its endpoint, and all of them use the one pool. At
-    /// least one.
+    /// At least one provider. Each connection uses the provider of its endpoint, and all share one pool.
     pub providers: Vec<Provider>,
-    /// For log lines and the name of the memory in `/proc`.
+    /// Used in logs, and as the name of the memory in `/proc`.
     pub name: String,
-    /// What peers must prove to have.
+    /// The key that peers must prove they have.
     pub cluster_key: ClusterKey,
-    /// Registered memory, bytes, rounded up to 4 KiB. Only what is used becomes resident.
+    /// Size of the registered memory in bytes, rounded up to 4 KiB. Only the part in use becomes resident.
     pub pool_bytes: usize,
-    /// Whether connections over `tcp` are encrypted; by default as the process has it.
+    /// Whether `tcp` connections are encrypted. Defaults to the process-wide setting.
     pub encryption: WireEncryption,
-    /// Whether those over `shm` and `verbs` can be too; off by default. Over one that is, only memory that nobody else holds can be written
-    /// from, no byte twice, and nothing is granted for reading. `encryption = auto` leaves it to the other end to want that.
+    /// Whether `shm` and `verbs` connections can be encrypted too; off by default. On such a connection, WRITEs need exclusively owned memory, no byte can be sent twice, and read grants are unavailable. With `encryption = auto`, this happens only if the peer asks for it.
     pub encrypts_payloads: bool,
-    /// The rest, with sensible defaults.
+    /// Timeouts and other settings that have sensible defaults.
     pub tunables: Tunables,
 }
 
 impl DomainConfig {
-    /// For one provider, with default tunables.
+    /// Creates a configuration for one provider, with default tunables.
     pub fn new(provider: Provider, name: &str, cluster_key: ClusterKey, pool_bytes: usize) -> Self {
         Self::with_providers(vec![provider], name, cluster_key, pool_bytes)
     }
 
-    /// For several providers, with default tunables.
+    /// Creates a configuration for several providers, with default tunables.
     pub fn with_providers(
         providers: Vec<Provider>,
         name: &str,
@@ -64,36 +62,32 @@ impl DomainConfig {
     }
 }
 
-/// Times of a domain, as on an ordinary machine, and how its packets are marked: all times but `spin` are multiplied by the process's [`tenfour_types::TimeScale`] when
-/// the domain is opened.
+/// A domain's timeouts and packet marking. All durations except `spin` are multiplied by the process's [`tenfour_types::TimeScale`] when the domain is opened.
 #[derive(Clone, Debug)]
 pub struct Tunables {
-    /// An operation that its peer has not executed so long after those before it fails with `RetryExceeded`. `verbs`: an end that has nothing to do
-    /// asks as often whether the peer's device still answers. Default 10 s.
+    /// An operation fails with `RetryExceeded` if the peer has not executed it this long after the preceding ones. On `verbs`, also the interval at which an idle connection probes the peer's device. Default 10 s.
     pub operation_timeout: Duration,
-    /// How long a full receive queue is waited for at a time. Default 100 ms.
+    /// Delay before each retry when the peer's receive queue is full. Default 100 ms.
     pub receiver_not_ready_timer: Duration,
-    /// How many such waits end in `ReceiverNotReady`. Default 20.
+    /// Number of such retries before failing with `ReceiverNotReady`. Default 20.
     pub receiver_not_ready_retries: u32,
-    /// `shm` and `verbs`: poll so long before sleeping. Trades a whole core for latency; worth it between two busy processes
-    /// that have a core each; on a core that they share, every step takes that much longer. Default zero.
+    /// `shm` and `verbs`: how long to busy-poll before sleeping. Trades a whole core for latency, which pays off between two busy processes with a core each. On a shared core, it delays every step by this long. Default zero.
     pub spin: Duration,
-    /// `verbs`: the traffic class of packets, six bits of DSCP and two of ECN. Default [`TRAFFIC_CLASS`], or what the process was told.
+    /// `verbs`: the packets' traffic class, six bits of DSCP and two of ECN. Defaults to the process-wide setting, initially [`TRAFFIC_CLASS`].
     pub traffic_class: u8,
-    /// `verbs`, on InfiniBand: the service level of connections that are agreed on by HTTP headers; others get theirs from the subnet manager. Default
-    /// 0, or what the process was told.
+    /// `verbs` on InfiniBand: the service level of connections negotiated through HTTP headers. Others get theirs from the subnet manager. Defaults to the process-wide setting, initially 0.
     pub service_level: u8,
 }
 
-/// DSCP 26 and ECN: the class that the vendors' guides for RoCE make lossless, with priority 3. Elsewhere it is best effort.
+/// DSCP 26 with ECN, which vendors' RoCE guides map to lossless priority 3. On other networks it is best effort.
 pub const TRAFFIC_CLASS: u8 = 26 << 2 | 2;
-/// Service levels of InfiniBand are smaller.
+/// Number of InfiniBand service levels.
 pub const SERVICE_LEVELS: u8 = 16;
 
 static PROCESS_TRAFFIC_CLASS: AtomicU8 = AtomicU8::new(TRAFFIC_CLASS);
 static PROCESS_SERVICE_LEVEL: AtomicU8 = AtomicU8::new(0);
 
-/// What [`Tunables::default`] has from now on, in this process.
+/// Sets the traffic class and service level that [`Tunables::default`] returns in this process.
 pub fn set_class_for_process(traffic_class: u8, service_level: u8) {
     PROCESS_TRAFFIC_CLASS.store(traffic_class, Ordering::Relaxed);
     PROCESS_SERVICE_LEVEL.store(service_level, Ordering::Relaxed);
@@ -122,12 +116,12 @@ impl Default for Tunables {
     }
 }
 
-/// How to connect.
+/// Options for an outgoing connection.
 #[derive(Clone, Debug)]
 pub struct ConnectOptions {
-    /// Told to the acceptor before it decides, at most [`PRIVATE_DATA_BYTES_MAX`] bytes.
+    /// Sent to the peer before it decides whether to accept. At most [`PRIVATE_DATA_BYTES_MAX`] bytes.
     pub private_data: Vec<u8>,
-    /// The connection stands after so long, or fails; multiplied by the process's [`tenfour_types::TimeScale`].
+    /// Timeout for establishing the connection; multiplied by the process's [`tenfour_types::TimeScale`].
     pub deadline: Duration,
 }
 

@@ -1,4 +1,4 @@
-//! Connecting: by which of a peer's endpoints, and to one address of a host after the other.
+//! Outgoing connections: choosing among a peer's endpoints, and trying each address of a host.
 
 use crate::config::{ConnectOptions, PRIVATE_DATA_BYTES_MAX};
 use crate::connection::Connection;
@@ -12,16 +12,14 @@ use tenfour_types::Scaled;
 use tokio::time::timeout;
 
 impl Domain {
-    /// How a peer that told of these endpoints can be connected to from here, in the order in which that is to be tried: the peer's own, but of several
-    /// endpoints of one provider, which lead over different links, those come first that this host's ports suit. Peers with different numbers
-    /// `turn` are spread over what is equally good.
+    /// Returns the peer's advertised endpoints that are usable from this host, in the order to try them. The peer's order is kept, except that among endpoints of one provider, those that match this host's ports come first. Different values of `rotation` spread connections over equally good endpoints.
     pub fn candidate_endpoints(&self, advertised: &[String], rotation: usize) -> Vec<Endpoint> {
         let parsed = advertised.iter().filter_map(|text| text.parse::<Advertised>().ok());
         let usable = parsed.filter(|each| each.is_reachable() && self.supports(each.endpoint.provider()));
         spread(usable.map(|each| each.endpoint).collect(), rotation)
     }
 
-    /// Connects, proves the key, and waits for the peer's decision.
+    /// Connects, authenticates with the cluster key, and waits for the peer to accept or reject.
     pub async fn connect(&self, to: &Endpoint, options: ConnectOptions) -> Result<Connection, ConnectError> {
         if options.private_data.len() > PRIVATE_DATA_BYTES_MAX {
             return Err(ConnectError::PrivateDataTooLong);
@@ -32,7 +30,7 @@ impl Domain {
         let deadline = options.deadline.scaled();
         let connected = timeout(deadline, async {
             let endpoints = to.resolved().await?;
-            // Each address of a host gets its share of the time: one that takes packets and answers none must not cost all of it.
+            // Split the deadline among the addresses, so that one that drops packets cannot use all of it.
             let share = deadline / endpoints.len().max(1) as u32;
             let mut connected = Err(ConnectError::Timeout);
             for endpoint in &endpoints {
@@ -57,7 +55,7 @@ impl Domain {
             Endpoint::Verbs(address) => {
                 Link::Verbs(verbs::connect(local, self.devices()?, *address, private_data).await?)
             }
-            // No domain carries what its build lacks, and names were looked up.
+            // Unreachable in practice: a domain has no provider that the build lacks, and names are already resolved.
             #[cfg(not(feature = "verbs"))]
             Endpoint::Verbs(_) => return Err(ConnectError::WrongProvider { endpoint: to.provider() }),
             Endpoint::TcpHost(_) | Endpoint::VerbsHost(_) => {

@@ -1,4 +1,4 @@
-//! A connection as its users see it: an RC queue pair with tokio's waiting and Rust's ownership.
+//! The public connection type: an RC queue pair with async operations and owned buffers.
 
 use crate::completion::{Completion, Interest};
 use crate::config::MESSAGE_BYTES_MAX;
@@ -25,10 +25,10 @@ use tenfour_types::Scaled;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-/// `close` waits so long for the peer to let go of our memory; it goes on without anyone waiting for it.
+/// How long `close` waits for the peer to release our memory. After that, the release continues in the background.
 const CLOSE_WAIT: Duration = Duration::from_secs(2);
 
-/// One end of a reliable, ordered connection. Clones share it; the last one dropped closes it.
+/// One end of a reliable, ordered connection. Clones share it, and dropping the last one closes it.
 #[derive(Clone)]
 pub struct Connection {
     handle: Arc<OpenLink>,
@@ -44,7 +44,7 @@ impl Connection {
         &self.handle.link
     }
 
-    /// The peer may WRITE to exactly this range of the buffer, over this connection. What is not granted comes back.
+    /// Allows the peer to WRITE to exactly this range of the buffer, over this connection. On failure, the error returns the buffer.
     pub fn grant_write(
         &self,
         buffer: Buffer,
@@ -62,8 +62,8 @@ impl Connection {
         Ok(granted)
     }
 
-    /// The peer may READ exactly this range, over this connection.
-    #[allow(clippy::needless_pass_by_value)] // The grant becomes an owner of the memory; the signature says so.
+    /// Allows the peer to READ exactly this range, over this connection.
+    #[allow(clippy::needless_pass_by_value)] // By value, to show that the grant shares ownership of the memory.
     pub fn grant_read(
         &self,
         source: Frozen,
@@ -84,8 +84,7 @@ impl Connection {
         Ok(granted)
     }
 
-    /// The peer may READ exactly this range of a device's memory, over this connection: one of an RDMA device, in plain text. Others have to be
-    /// given a copy ([`GrantError::NotShared`]).
+    /// Allows the peer to READ exactly this range of device memory. Requires an unencrypted `verbs` connection; on others it fails with [`GrantError::NotShared`], and the caller must send a copy.
     pub fn grant_device_read(
         &self,
         region: &DeviceRegion,
@@ -95,7 +94,7 @@ impl Connection {
         self.grant_device(region, &range, Right::Read, expires)
     }
 
-    /// The same for WRITEs.
+    /// Like `grant_device_read`, for WRITEs.
     pub fn grant_device_write(
         &self,
         region: &DeviceRegion,
@@ -129,20 +128,18 @@ impl Connection {
         Ok(granted)
     }
 
-    /// Whether a WRITE can be made of these bytes, without a copy in the pool: those of the pool always; memory of others not over
-    /// shared memory, and over a device if it takes it. On a connection that encrypts payloads: whole buffers that nobody else holds.
+    /// Whether these bytes can be the source of a WRITE without being copied into the pool. Pool memory always can. External memory cannot on `shm`, and can on `verbs` if the device accepts it. On a connection that encrypts payloads, only whole, exclusively owned buffers can.
     pub fn can_send(&self, source: &Frozen) -> bool {
         !self.is_inaccessible(source) && self.handle.link.prepare(source.host()).is_ok()
     }
 
-    /// Peers that share memory map the pool and nothing else; and nobody else's bytes are encrypted where they lie.
+    /// `shm` peers map only the pool, and in-place encryption must not modify shared bytes.
     fn is_inaccessible(&self, source: &Frozen) -> bool {
         (source.is_host() && matches!(self.handle.link, Link::Shm(_)))
             || (self.queue_pair().payload_cipher().is_some() && !source.is_unique())
     }
 
-    /// Waits for a place in the send queue and posts a one-sided WRITE of all of `source` to the beginning of `to`; with
-    /// immediate data, the peer's [`Connection::recv`] learns of it. An empty WRITE needs no grant.
+    /// Waits for space in the send queue, and posts a one-sided WRITE of all of `source` to the start of `to`. With immediate data, the peer is notified through [`Connection::recv`]. An empty WRITE needs no grant.
     pub async fn post_write(
         &self,
         source: Frozen,
@@ -153,8 +150,7 @@ impl Connection {
         self.post_unit([], Operation::Write { source, to, immediate }).await
     }
 
-    /// Waits for a place and posts a one-sided READ of all of `from` into the beginning of `into`, which comes back with the
-    /// completion.
+    /// Waits for space in the send queue, and posts a one-sided READ of all of `from` into the start of `into`. The completion returns the buffer.
     pub async fn post_read(&self, into: Buffer, from: Remote) -> Result<Completion<Buffer>, OperationError> {
         if !self.queue_pair().pool.owns(&into) || into.len() < from.bytes as usize {
             return Err(OperationError::LocalProtection);
@@ -169,13 +165,13 @@ impl Connection {
         Ok(Completion::new(receiver, self.interest(sequence)))
     }
 
-    /// Waits for a place and posts a message of at most [`MESSAGE_BYTES_MAX`] bytes.
+    /// Waits for space in the send queue, and posts a message of at most [`MESSAGE_BYTES_MAX`] bytes.
     pub async fn post_send(&self, message: Bytes) -> Result<Completion<()>, OperationError> {
         check_message(&message)?;
         self.post_unit([], Operation::Send { message }).await
     }
 
-    /// A WRITE and then a SEND, with one doorbell and one completion: the WRITE is placed before the message is received.
+    /// Posts a WRITE followed by a SEND, with one doorbell and one completion. The data is in place before the message is received.
     pub async fn post_write_then_send(
         &self,
         source: Frozen,
@@ -188,7 +184,7 @@ impl Connection {
         self.post_unit([write], Operation::Send { message }).await
     }
 
-    /// [`Connection::post_write`] and its completion.
+    /// Calls [`Connection::post_write`] and waits for the completion.
     pub async fn write(
         &self,
         source: Frozen,
@@ -198,18 +194,17 @@ impl Connection {
         self.post_write(source, to, immediate).await?.await
     }
 
-    /// [`Connection::post_read`] and its completion.
+    /// Calls [`Connection::post_read`] and waits for the completion.
     pub async fn read(&self, into: Buffer, from: Remote) -> Result<Buffer, OperationError> {
         self.post_read(into, from).await?.await
     }
 
-    /// [`Connection::post_send`] and its completion.
+    /// Calls [`Connection::post_send`] and waits for the completion.
     pub async fn send(&self, message: Bytes) -> Result<(), OperationError> {
         self.post_send(message).await?.await
     }
 
-    /// The next message or immediate, in the order of the peer's posts. What arrived before the connection failed is still
-    /// delivered. Meant for one consumer: two would share what arrives. Dropping the future loses nothing.
+    /// Returns the next message or immediate, in the order the peer posted them. Anything that arrived before a connection failure is still delivered. Meant for a single consumer: two would each get some of the messages. Cancel safe.
     pub async fn recv(&self) -> Result<Received, ConnectionError> {
         let queue_pair = self.queue_pair();
         loop {
@@ -225,70 +220,65 @@ impl Connection {
         }
     }
 
-    /// The domain's memory. Of several NUMA nodes, what is near the device of this connection is given out first.
+    /// Returns the domain's pool. With several NUMA nodes, it prefers memory near this connection's device.
     pub fn pool(&self) -> &Pool {
         &self.queue_pair().pool
     }
 
-    /// What the peer said when it connected or accepted.
+    /// Returns the private data that the peer sent when it connected or accepted.
     pub fn peer_private_data(&self) -> &[u8] {
         self.queue_pair().peer_private_data.get().map_or(&[], Vec::as_slice)
     }
 
-    /// What carries it.
     pub fn provider(&self) -> Provider {
         self.handle.link.provider()
     }
 
-    /// Of an encrypted connection: a value that only its two ends have, and of no other one. Two that prove something over it to each
-    /// other know that nobody is between them, also where everybody has the cluster key. None of a connection in plain text.
+    /// Returns a value unique to this encrypted connection and known only to its two ends. Authenticating over it rules out a man in the middle, even one who has the cluster key. `None` on a plaintext connection.
     pub fn channel_binding(&self) -> Option<[u8; 32]> {
         self.queue_pair().protection.get()?.binding
     }
 
-    /// Whether all that goes over it is encrypted.
+    /// Whether all traffic on the connection is encrypted.
     pub fn is_encrypted(&self) -> bool {
         self.channel_binding().is_some()
     }
 
-    /// Whether this end wanted the connection to be encrypted. With a peer that can encrypt, it is then, unless somebody between them
-    /// changed what they said.
+    /// Whether this end asked for encryption. If the peer supports it, the connection is then encrypted, unless the handshake was tampered with.
     pub fn wanted_encryption(&self) -> bool {
         self.queue_pair().protection.get().is_some_and(|protection| protection.is_preferred)
     }
 
-    /// Closed by the system when this process is gone, which tells the peer. A child after a fork has a copy: while it is open there, a
-    /// parent that was killed seems to live.
+    /// Returns the descriptor whose closing tells the peer that this process has exited. A forked child inherits it, and a killed parent appears alive as long as the child keeps it open.
     pub fn liveness_fd(&self) -> BorrowedFd<'_> {
         self.handle.link.liveness_fd()
     }
 
-    /// Unique in this process.
+    /// Returns an id that is unique in this process.
     pub fn id(&self) -> u64 {
         self.queue_pair().id
     }
 
-    /// Whether it is not in its error state. Knows only what the peer, its death or a failed operation has told.
+    /// Whether the connection is not in the error state. This does not probe the peer, so it reflects only failures already noticed.
     pub fn is_connected(&self) -> bool {
         self.queue_pair().error().is_none()
     }
 
-    /// Why it is in its error state, if it is.
+    /// Returns the error that ended the connection, if any.
     pub fn error(&self) -> Option<ConnectionError> {
         self.queue_pair().error()
     }
 
-    /// Waits until it is in its error state.
+    /// Waits until the connection enters the error state.
     pub async fn closed(&self) {
         self.queue_pair().failed().await;
     }
 
-    /// Moves to the error state: everything outstanding is flushed, the peer is told. Waits a moment for the peer to let go
-    /// of our memory; what it still holds stays in quarantine.
+    /// Enters the error state, flushing all outstanding operations and notifying the peer. Waits briefly for the peer to release our memory; any that it still holds stays in quarantine.
     pub async fn close(&self) {
         let link = &self.handle.link;
         link.fail(ConnectionError::Closed, OperationError::Flushed);
-        // Elapsed: the quarantine goes on without us.
+        // On timeout, the memory stays in quarantine until the peer releases it.
         let _ = timeout(CLOSE_WAIT.scaled(), link.wait_for_shutdown()).await;
     }
 
@@ -323,7 +313,7 @@ impl Connection {
         Ok(Completion::new(receiver, self.interest(sequence)))
     }
 
-    /// Posts a chain as one: nothing comes between, and the peer is notified once.
+    /// Posts a chain of operations with no others in between, and notifies the peer once.
     async fn post(
         &self,
         chain: impl IntoIterator<Item = (Operation, Completer), IntoIter: ExactSizeChain>,
@@ -337,7 +327,7 @@ impl Connection {
                 link.request_completion(u64::MAX);
             }
             let reserved = sends.reserve(queue_entries).await?;
-            // Posted in the order in which it is sealed.
+            // Hold the guard while posting, so that operations are posted in the order they are sealed.
             let mut sealing = payloads.seal();
             let posted = link.post(sealed::seal(&mut sealing, chain)?.into_iter())?;
             reserved.commit();
@@ -345,7 +335,7 @@ impl Connection {
         }
         let queue_entries = chain.queue_entries();
         if !sends.try_reserve(queue_entries)? {
-            // Whoever waits for a place wants the oldest completions noticed.
+            // The queue is full, so ask for completions to be processed promptly.
             link.request_completion(u64::MAX);
             let reserved = sends.reserve(queue_entries).await?;
             let posted = link.post(chain)?;

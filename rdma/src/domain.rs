@@ -1,8 +1,6 @@
-//! A domain: one registered pool, the providers that carry its connections, and the clock that watches these.
+//! A domain: one registered pool, the providers for its connections, and a watchdog for their timeouts.
 //!
-//! Memory of the pool can go over any of the connections, whichever provider carries each: a fan-out may go to some peers through
-//! shared memory and to others over TCP. What peers of one domain can see of its pool is told in `shm`: whoever must not is
-//! given a domain of its own.
+//! Pool memory can be used on any of the connections, so one fan-out may reach some peers over shared memory and others over TCP. The `shm` module describes what peers can see of the pool; peers that must not see it need a separate domain.
 
 use crate::config::{CONNECTIONS_MAX, DomainConfig};
 use crate::link::{Link, WeakLink};
@@ -16,17 +14,17 @@ use std::fmt;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-/// How often outstanding operations are looked at; a timeout is late by at most twice this.
+/// Interval between checks of outstanding operations. A timeout fires late by at most twice this.
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Clones share the domain; it ends with the last of its clones, listeners and connections.
+/// Clones share the domain, which lives until all clones, listeners and connections are dropped.
 #[derive(Clone)]
 pub struct Domain {
     shared: Arc<Shared>,
 }
 
 struct Shared {
-    /// Before the pool, whose registrations they hold.
+    /// Declared before the pool so that it is dropped first: the devices hold the pool's registrations.
     #[cfg(feature = "verbs")]
     devices: Option<Arc<verbs::Devices>>,
     local: LocalEnd,
@@ -36,13 +34,13 @@ struct Shared {
 #[derive(Default)]
 struct Links {
     all: Vec<WeakLink>,
-    /// Connections that are being made.
+    /// Number of connections being established.
     reserved: usize,
     watched: bool,
 }
 
 impl Domain {
-    /// Registers the pool. Neither listens nor connects, and needs no runtime.
+    /// Opens a domain and registers its pool. Does not listen or connect, and needs no async runtime.
     pub fn open(mut config: DomainConfig) -> Result<Domain, OpenError> {
         if config.providers.is_empty() {
             return Err(OpenError::NoProvider);
@@ -67,7 +65,7 @@ impl Domain {
         Ok(Self { shared })
     }
 
-    /// As [`Domain::open`]; when that fails, without the providers that are `optional`, which is logged.
+    /// Like [`Domain::open`], but on failure logs a warning and retries without the `optional` providers.
     pub fn open_with_fallback(config: DomainConfig, optional: &[Provider]) -> Result<Domain, OpenError> {
         let mut rest = config.clone();
         rest.providers.retain(|provider| !optional.contains(provider));
@@ -85,28 +83,27 @@ impl Domain {
         &self.shared.local.pool
     }
 
-    /// What carries its connections.
     pub fn providers(&self) -> &[Provider] {
         &self.shared.local.config.providers
     }
 
-    /// Whether it can listen at, and connect to, endpoints of this provider.
+    /// Whether the domain can listen on and connect to endpoints of this provider.
     pub fn supports(&self, provider: Provider) -> bool {
         self.providers().contains(&provider)
     }
 
-    /// This end of its connections.
+    /// Returns the local state that all connections share.
     pub(crate) fn local(&self) -> &LocalEnd {
         &self.shared.local
     }
 
-    /// The RDMA devices of a domain that uses them.
+    /// Returns the domain's RDMA devices, or an error if it does not use `verbs`.
     #[cfg(feature = "verbs")]
     pub(crate) fn devices(&self) -> std::io::Result<&Arc<verbs::Devices>> {
         self.shared.devices.as_ref().ok_or_else(|| std::io::ErrorKind::Unsupported.into())
     }
 
-    /// Reserves one of the connections that this domain may have.
+    /// Reserves capacity for one connection, within `CONNECTIONS_MAX`.
     pub(crate) fn reserve_connection(&self) -> Result<Reservation, ConnectError> {
         let mut links = self.shared.links.lock();
         if links.all.len() + links.reserved >= CONNECTIONS_MAX {
@@ -120,7 +117,7 @@ impl Domain {
     }
 }
 
-/// Memory that each of the domain's providers can use, near the devices.
+/// Creates a pool that all configured providers can use, on the devices' NUMA nodes.
 fn pool(config: &DomainConfig) -> std::io::Result<Pool> {
     let name = format!("tenfour-{}", config.name);
     #[cfg(feature = "verbs")]
@@ -134,7 +131,7 @@ fn pool(config: &DomainConfig) -> std::io::Result<Pool> {
     Pool::create(&name, config.pool_bytes)
 }
 
-/// Registers the pool with the machine's device.
+/// Registers the pool with the machine's RDMA devices, if `verbs` is configured.
 #[cfg(feature = "verbs")]
 fn devices(config: &DomainConfig, pool: &Pool) -> Result<Option<Arc<verbs::Devices>>, OpenError> {
     if !config.providers.contains(&Provider::Verbs) {
@@ -144,13 +141,13 @@ fn devices(config: &DomainConfig, pool: &Pool) -> Result<Option<Arc<verbs::Devic
     devices.map(Some).map_err(|source| OpenError::Device { bytes: config.pool_bytes, source })
 }
 
-/// Room for one more connection; given back when it is dropped.
+/// Capacity for one more connection, released on drop.
 pub(crate) struct Reservation {
     domain: Domain,
 }
 
 impl Reservation {
-    /// Takes a new link under the domain's watch.
+    /// Registers a new link with the domain's watchdog, starting the watchdog if needed.
     pub(crate) fn open(self, link: Link) -> OpenLink {
         let shared = &self.domain.shared;
         let mut links = shared.links.lock();
@@ -169,10 +166,10 @@ impl Drop for Reservation {
     }
 }
 
-/// What the clones of a connection and its completions share; the last one dropped closes.
+/// Shared by a connection's clones and completions. Dropping it closes the connection.
 pub(crate) struct OpenLink {
     pub(crate) link: Link,
-    /// Keeps the watch over this connection going.
+    /// Keeps the domain, and so its watchdog, alive.
     _domain: Domain,
 }
 
@@ -188,7 +185,7 @@ impl Drop for OpenLink {
     }
 }
 
-/// Fails connections whose peer does not execute operations any more; ends when there are none to watch.
+/// Fails connections whose peer has stopped executing operations. Exits when no connections are left.
 async fn watchdog(shared: Weak<Shared>, interval: Duration) {
     loop {
         tokio::time::sleep(interval).await;
@@ -198,7 +195,7 @@ async fn watchdog(shared: Weak<Shared>, interval: Duration) {
             let mut links = shared.links.lock();
             links.all.retain(|weak| {
                 let Some(link) = weak.upgrade() else { return false };
-                // Looks for completions that nobody has noticed yet, so that none of them counts as late.
+                // Process pending completions first, so that none of them counts as late.
                 link.request_completion(0);
                 if link.queue_pair().sends.oldest_age() > Some(shared.local.config.tunables.operation_timeout)
                 {

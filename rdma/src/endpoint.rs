@@ -1,5 +1,4 @@
-//! Where a domain listens: `shm:/path/fabric.sock`, `tcp:127.0.0.1:7001`, `verbs:10.77.0.1:7001`, or with the name of a host,
-//! `tcp:node-4.lan:7001`. Every build knows all of them; which of them it can serve is [`Provider::available`].
+//! Fabric endpoints: `shm:/path/fabric.sock`, `tcp:127.0.0.1:7001`, `verbs:10.77.0.1:7001`, or with a host name, `tcp:node-4.lan:7001`. Every build can parse all of them; [`Provider::available`] says which it can use.
 
 pub(crate) mod advertised;
 pub(crate) mod resolve;
@@ -13,7 +12,7 @@ use std::str::FromStr;
 use tenfour_types::{HostName, HostPort};
 use thiserror::Error;
 
-/// What carries the operations.
+/// A transport that carries fabric operations.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum Provider {
     /// Shared memory between processes of one host.
@@ -24,7 +23,7 @@ pub enum Provider {
     Verbs,
 }
 
-/// Why this process cannot use a provider that it knows by name.
+/// Why this process cannot use a provider.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[error("{reason}")]
 pub struct Unavailable {
@@ -60,22 +59,22 @@ impl FromStr for Provider {
     }
 }
 
-/// Where to listen or connect to.
+/// An address to listen on or connect to.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub enum Endpoint {
     /// A unix socket, for setting up shared memory.
     Shm(PathBuf),
-    /// An address and port.
+    /// An IP address and port.
     Tcp(SocketAddr),
-    /// An address that belongs to an RDMA device, and a port of RDMA connection management.
+    /// An RDMA device's IP address, and an RDMA connection management port.
     Verbs(SocketAddr),
-    /// As `Tcp`, with a host's name, which is looked up for each connection.
+    /// Like `Tcp`, with a host name that is resolved for each connection.
     TcpHost(HostName),
-    /// As `Verbs`, with a name for the device's address.
+    /// Like `Verbs`, with a host name for the device's address.
     VerbsHost(HostName),
 }
 
-/// Text that is none of `shm:PATH`, `tcp:ADDRESS:PORT`, `verbs:ADDRESS:PORT`. An address may be a host's name.
+/// The text is not `shm:PATH`, `tcp:ADDRESS:PORT` or `verbs:ADDRESS:PORT`. The address may be a host name.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[error("invalid fabric endpoint {text:?}: expected shm:PATH, tcp:ADDRESS:PORT or verbs:ADDRESS:PORT")]
 pub struct EndpointError {
@@ -89,7 +88,7 @@ impl EndpointError {
 }
 
 impl Endpoint {
-    /// Over `tcp`.
+    /// Creates a `tcp` endpoint.
     pub fn tcp(at: HostPort) -> Self {
         match at {
             HostPort::Ip(address) => Self::Tcp(address),
@@ -97,7 +96,7 @@ impl Endpoint {
         }
     }
 
-    /// Over `verbs`.
+    /// Creates a `verbs` endpoint.
     pub fn verbs(at: HostPort) -> Self {
         match at {
             HostPort::Ip(address) => Self::Verbs(address),
@@ -105,7 +104,6 @@ impl Endpoint {
         }
     }
 
-    /// The provider that serves it.
     pub fn provider(&self) -> Provider {
         match self {
             Self::Shm(_) => Provider::Shm,
@@ -114,7 +112,7 @@ impl Endpoint {
         }
     }
 
-    /// The same without a name: one for each address that the host has now, in the order in which they are to be tried.
+    /// Resolves a host name into one endpoint per current address, in the order to try them. Other endpoints are returned unchanged.
     pub async fn resolved(&self) -> io::Result<Vec<Self>> {
         Ok(match self {
             Self::TcpHost(name) => resolve(name).await?.into_iter().map(Self::Tcp).collect(),
@@ -123,7 +121,7 @@ impl Endpoint {
         })
     }
 
-    /// The same, of those at which it can be listened. A name for an RDMA device has to be that of its address.
+    /// Like `resolved`, but returns the addresses to listen on. For `verbs`, the name must resolve to the device's address.
     pub(crate) async fn resolve_for_listen(&self) -> io::Result<Vec<Self>> {
         let endpoints = self.resolved().await?;
         let found = endpoints.iter().filter_map(Self::ip).collect();
@@ -140,7 +138,7 @@ impl Endpoint {
         })
     }
 
-    /// The address without the port; none of a socket's path, and of a name.
+    /// Returns the IP address, or `None` for a socket path or a host name.
     pub fn ip(&self) -> Option<IpAddr> {
         match self {
             Self::Tcp(address) | Self::Verbs(address) => Some(address.ip()),
@@ -148,7 +146,7 @@ impl Endpoint {
         }
     }
 
-    /// What others are told who have to come to this port, which was chosen when it was listened at.
+    /// Returns the endpoint to advertise: the host name, if any, with the port that was actually bound.
     pub(crate) fn with_port_of(&self, listening: Self) -> Self {
         match (self, listening) {
             (Self::TcpHost(name), Self::Tcp(address)) => Self::TcpHost(name.with_port(address.port())),

@@ -1,21 +1,20 @@
-//! What can go wrong, one enum for each thing one can ask of the fabric. Each says whether asking again can help.
+//! The fabric's errors: one enum per kind of call. Each says whether a retry can help.
 
 use crate::wire::PlainTextRejected;
 use crate::{Buffer, HandshakeError, Provider, Unavailable};
 use std::io;
 use thiserror::Error;
 
-/// Why an operation failed; named after `ibv_wc_status`. Whichever it is, the connection is in its error state afterwards,
-/// unless the text says that nothing was posted.
+/// Why an operation failed; modelled on `ibv_wc_status`. The connection is in its error state afterwards, unless the variant says that nothing was posted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum OperationError {
-    /// The peer granted no such access: wrong key, range, right or connection, revoked, sealed or expired.
+    /// The peer has not granted this access: the key, range, right or connection is wrong, or the grant was revoked, sealed or has expired.
     #[error("remote access error: the peer has not granted this access")]
     RemoteAccess,
-    /// The memory is not of this connection's domain, or shorter than the operation. Nothing was posted.
+    /// The memory belongs to another domain, or is too short for the operation. Nothing was posted.
     #[error("local protection error: the buffer is too short or belongs to another domain")]
     LocalProtection,
-    /// An earlier operation failed or the connection was closed: it is not known whether this one was executed.
+    /// An earlier operation failed, or the connection was closed. This operation may or may not have been executed.
     #[error("operation flushed: the connection has failed or was closed")]
     Flushed,
     /// The peer's receive queue stayed full.
@@ -27,7 +26,7 @@ pub enum OperationError {
     /// Longer than [`crate::MESSAGE_BYTES_MAX`]. Nothing was posted.
     #[error("message exceeds the maximum SEND size")]
     MessageTooLong,
-    /// The peer calls the request malformed, or broke the protocol itself.
+    /// The peer rejected the request as malformed, or violated the protocol itself.
     #[error("protocol violation")]
     RemoteOperation,
 }
@@ -38,7 +37,7 @@ impl OperationError {
         matches!(self, Self::Flushed | Self::ReceiverNotReady | Self::RetryExceeded)
     }
 
-    /// On the wire; never zero.
+    /// Returns the wire code, which is never zero.
     pub(crate) fn code(self) -> u32 {
         match self {
             Self::RemoteAccess => 10,
@@ -70,7 +69,7 @@ pub enum ConnectionError {
     /// This end closed it.
     #[error("connection closed locally")]
     Closed,
-    /// The peer closed it in order.
+    /// The peer closed it cleanly.
     #[error("connection closed by the peer")]
     PeerClosed,
     /// The peer's process died or the network to it broke.
@@ -79,13 +78,13 @@ pub enum ConnectionError {
     /// One of this end's operations failed.
     #[error("operation failed: {0}")]
     Operation(OperationError),
-    /// One of the peer's operations was refused here.
+    /// This end rejected one of the peer's operations.
     #[error("rejected an operation from the peer: {0}")]
     Rejected(OperationError),
 }
 
 impl ConnectionError {
-    /// Whether connecting again can help: always, but not to what closed it in order on this end.
+    /// Whether reconnecting can help. True unless this end closed the connection.
     pub fn is_retryable(self) -> bool {
         self != Self::Closed
     }
@@ -100,16 +99,16 @@ pub enum GrantError {
     /// The buffer belongs to another domain's pool.
     #[error("the buffer belongs to another domain")]
     OtherDomain,
-    /// The connection has as many grants as it may have.
+    /// The connection's grant limit is reached.
     #[error("too many grants on this connection")]
     TooMany,
     /// The connection is in its error state.
     #[error("the connection has failed or was closed")]
     Disconnected,
-    /// The device gave no window or registration.
+    /// The device could not allocate a memory window or registration.
     #[error("the RDMA device is out of resources for grants")]
     NoResources,
-    /// Memory that is not the pool's cannot be read by a peer over shared memory: copy it into a buffer of the pool, or send it.
+    /// A shared-memory peer can read only pool memory. Copy the data into a pool buffer, or send it.
     #[error("a shared-memory peer can only read pool memory")]
     NotShared,
 }
@@ -121,13 +120,12 @@ impl GrantError {
     }
 }
 
-/// Memory that could not be granted for writing, given back to whoever wanted to grant it.
+/// A failed write grant, which returns the buffer to the caller.
 #[derive(Debug, Error)]
 #[error("{error}")]
 pub struct NotGranted {
-    /// Why.
     pub error: GrantError,
-    /// The memory, as it was.
+    /// The buffer, unchanged.
     pub buffer: Buffer,
 }
 
@@ -141,28 +139,18 @@ impl NotGranted {
 /// Why a domain could not be opened.
 #[derive(Debug, Error)]
 pub enum OpenError {
-    /// No provider was named.
+    /// No provider was configured.
     #[error("a domain needs at least one provider")]
     NoProvider,
-    /// The pool could not be made.
+    /// The pool could not be allocated.
     #[error("failed to allocate a pool of {bytes} bytes: {source}")]
-    Memory {
-        /// What was asked for.
-        bytes: usize,
-        /// What the system said.
-        source: io::Error,
-    },
-    /// The device does not take the pool.
+    Memory { bytes: usize, source: io::Error },
+    /// The RDMA device could not register the pool.
     #[error(
         "failed to register {bytes} bytes with the RDMA device: {source} (check the locked memory limit with ulimit -l)"
     )]
-    Device {
-        /// What was asked for.
-        bytes: usize,
-        /// What the system said.
-        source: io::Error,
-    },
-    /// The build lacks the provider, or the machine its device.
+    Device { bytes: usize, source: io::Error },
+    /// The build lacks the provider, or the machine has no device for it.
     #[error(transparent)]
     Unavailable(#[from] Unavailable),
 }
@@ -174,33 +162,25 @@ impl OpenError {
     }
 }
 
-/// Why a domain does not listen.
+/// Why listening failed.
 #[derive(Debug, Error)]
 pub enum ListenError {
-    /// The endpoint is of a provider that the domain does not carry.
+    /// The domain does not support the endpoint's provider.
     #[error("cannot listen on a {endpoint} endpoint: that provider is not enabled")]
     WrongProvider {
         /// The endpoint's provider.
         endpoint: Provider,
     },
-    /// Someone listens there.
+    /// Another process is listening on the endpoint.
     #[error("{endpoint} is in use by a running process")]
-    InUse {
-        /// Where.
-        endpoint: String,
-    },
-    /// The system refused.
+    InUse { endpoint: String },
+    /// A system call failed.
     #[error("failed to listen on {endpoint}: {source}")]
-    Io {
-        /// Where.
-        endpoint: String,
-        /// What the system said.
-        source: io::Error,
-    },
+    Io { endpoint: String, source: io::Error },
 }
 
 impl ListenError {
-    /// Whether it is no address of this host now.
+    /// Whether the address is not currently assigned to this host.
     pub(crate) fn is_address_unavailable(&self) -> bool {
         matches!(self, Self::Io { source, .. } if source.kind() == io::ErrorKind::AddrNotAvailable)
     }
@@ -211,10 +191,10 @@ impl ListenError {
     }
 }
 
-/// Why there is no connection.
+/// Why connecting failed.
 #[derive(Debug, Error)]
 pub enum ConnectError {
-    /// The endpoint is of a provider that the domain does not carry.
+    /// The domain does not support the endpoint's provider.
     #[error("cannot connect to a {endpoint} endpoint: that provider is not enabled")]
     WrongProvider {
         /// The endpoint's provider.
@@ -223,22 +203,22 @@ pub enum ConnectError {
     /// Longer than [`crate::PRIVATE_DATA_BYTES_MAX`].
     #[error("private data exceeds 56 bytes")]
     PrivateDataTooLong,
-    /// Nobody listens there, or the network is broken.
+    /// Nothing is listening on the endpoint, or the network failed.
     #[error("failed to reach the peer: {0}")]
     Io(#[from] io::Error),
-    /// The cluster key was not proved, or the peer speaks something else.
+    /// Authentication failed, or the peer uses another protocol.
     #[error(transparent)]
     Handshake(#[from] HandshakeError),
-    /// The peer said no.
+    /// The peer rejected the connection.
     #[error("the peer rejected the connection")]
     Rejected,
     /// The deadline passed.
     #[error("connection timed out")]
     Timeout,
-    /// The peer's set-up is not acceptable: memory that is not sealed, or malformed words.
+    /// The peer's setup is invalid: unsealed memory, or a malformed message.
     #[error("invalid connection setup from the peer: {0}")]
     Setup(&'static str),
-    /// The domain has as many connections as it may have.
+    /// The domain's connection limit is reached.
     #[error("too many connections")]
     TooMany,
 }
@@ -260,10 +240,10 @@ impl ConnectError {
     }
 }
 
-/// Why a listener accepts no more.
+/// Why a listener stopped accepting connections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum AcceptError {
-    /// The task that listens has ended, because its runtime did.
+    /// The listening task ended because its runtime shut down.
     #[error("the listener has stopped")]
     Ended,
 }

@@ -1,7 +1,6 @@
-//! What must hold of any bytes that a peer sends: the fuzz targets of the fabric, which plain tests replay over `fuzz/corpus`.
+//! Fuzz targets for everything that a fabric peer sends. Ordinary tests replay them over `fuzz/corpus`.
 //!
-//! Each function takes any bytes, panics where a promise is broken, and returns whether they were what it decodes. Where a MAC would
-//! keep everything out, the bytes are also tried with a good one: a peer that has the key must not be able to do harm either.
+//! Each function takes arbitrary bytes, panics if an invariant is violated, and returns whether they could be decoded. Input protected by a MAC is also tried with a valid one, since a peer with the key must not be able to cause harm either.
 
 use crate::handshake::{HELLO_BYTES_MAX, accept_session, initiate_session, read_opening};
 use crate::setup::{Role, SETUP_BYTES, SIGNED_BYTES, Setup, mac};
@@ -11,13 +10,13 @@ use crate::{Advertised, ClusterKey, Endpoint};
 use std::pin::pin;
 use std::task::{Context, Poll, Waker};
 
-/// What ends of a verbs connection say: pure, so that it is fuzzed also where the provider is not built.
+/// The `verbs` message codec. It is pure, so it can be fuzzed in builds without that provider.
 #[path = "verbs/message.rs"]
-#[cfg_attr(feature = "verbs", allow(clippy::duplicate_mod))] // There it is a part of the provider, too.
+#[cfg_attr(feature = "verbs", allow(clippy::duplicate_mod))] // With `verbs`, the provider includes the same file.
 #[allow(dead_code, reason = "only its codecs are used here")]
 mod message;
 
-/// SENDs and greetings of connections over RDMA devices: one form each.
+/// Checks that `verbs` message headers and greetings have a canonical encoding.
 pub fn message(bytes: &[u8]) -> bool {
     let head = message::Header::decode(bytes).is_some_and(|(head, payload)| {
         assert_eq!([&head.encode()[..], payload].concat(), bytes, "{head:?}");
@@ -30,7 +29,7 @@ pub fn message(bytes: &[u8]) -> bool {
     head | greeting
 }
 
-/// Heads of TCP frames: one form each.
+/// Checks that TCP frame headers have a canonical encoding.
 pub fn frame(bytes: &[u8]) -> bool {
     let Some(head) = bytes.first_chunk::<HEADER_BYTES>() else { return false };
     let Some(frame) = Frame::decode(head) else { return false };
@@ -38,7 +37,7 @@ pub fn frame(bytes: &[u8]) -> bool {
     true
 }
 
-/// Descriptors in the ring of a process on the same host: one form each, and none longer than what a ring position can count.
+/// Checks that `shm` ring descriptors have a canonical encoding, and a length that a ring position can represent.
 pub fn descriptor(bytes: &[u8]) -> bool {
     let Some(encoded) = bytes.first_chunk::<DESCRIPTOR_BYTES>() else { return false };
     let Some(descriptor) = Descriptor::decode(encoded) else { return false };
@@ -50,7 +49,7 @@ pub fn descriptor(bytes: &[u8]) -> bool {
     true
 }
 
-/// The words between the handshake and the first operation, as they are and with a good MAC.
+/// Checks the setup messages that follow the handshake, both as given and with a valid MAC.
 pub fn setup(bytes: &[u8]) -> bool {
     let Some(signed) = bytes.first_chunk::<SIGNED_BYTES>() else { return false };
     let key = ClusterKey::from_bytes([3; 32]);
@@ -75,7 +74,7 @@ fn decodes(bytes: &[u8; SETUP_BYTES], key: &ClusterKey) -> bool {
     })
 }
 
-/// The first words on a connection. Nobody is believed who does not have the key.
+/// Checks the handshake's opening message, and that a peer without the key is never authenticated.
 pub fn opening(bytes: &[u8]) -> bool {
     let key = ClusterKey::from_bytes([3; 32]);
     let mut input = bytes;
@@ -87,7 +86,7 @@ pub fn opening(bytes: &[u8]) -> bool {
         }
         Err(_) => false,
     });
-    // Our nonce is new each time, so that no recorded proof fits.
+    // The local nonce is fresh each time, so no recorded proof is valid.
     let mut stream = tokio::io::join(bytes, tokio::io::sink());
     assert!(poll_once(accept_session(&mut stream, &key, b"ours")).is_some_and(|session| session.is_err()));
     let mut stream = tokio::io::join(bytes, tokio::io::sink());
@@ -95,7 +94,7 @@ pub fn opening(bytes: &[u8]) -> bool {
     opening
 }
 
-/// What becomes of a future that never has to wait.
+/// Polls a future once, and returns its output if it is ready.
 fn poll_once<F: Future>(future: F) -> Option<F::Output> {
     match pin!(future).poll(&mut Context::from_waker(Waker::noop())) {
         Poll::Ready(output) => Some(output),
@@ -103,7 +102,7 @@ fn poll_once<F: Future>(future: F) -> Option<F::Output> {
     }
 }
 
-/// Endpoints of the cluster map.
+/// Checks that the endpoints in the cluster map round-trip.
 pub fn endpoint(bytes: &[u8]) -> bool {
     let Ok(text) = std::str::from_utf8(bytes) else { return false };
     let endpoint = text.parse::<Endpoint>().is_ok_and(|endpoint| {
@@ -194,7 +193,7 @@ mod tests {
 
     #[test]
     fn openings_parse_but_never_authenticate() {
-        // As `handshake::opening` writes it, with a nonce that is the same in each run.
+        // The format of `handshake::opening`, with a fixed nonce.
         let encode = |hello: &[u8], after: &[u8]| {
             let bytes = u16::try_from(hello.len()).unwrap().to_le_bytes();
             [b"10-4 v1\n", &[9; 32][..], &bytes, hello, after].concat()

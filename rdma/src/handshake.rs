@@ -30,7 +30,7 @@ use thiserror::Error;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::timeout;
 
-/// Longest hello, bytes.
+/// Maximum size of a hello, in bytes.
 pub const HELLO_BYTES_MAX: usize = 256;
 
 const MAGIC: [u8; 8] = *b"10-4 v1\n";
@@ -43,15 +43,15 @@ const SPEAKS_TLS: u8 = 0x80;
 const TLS_TIMEOUT: Duration = Duration::from_secs(5);
 const CONTEXT: &str = "tenfour handshake v1";
 
-/// Why a peer was not believed.
+/// Why the handshake failed.
 #[derive(Debug, Error)]
 pub enum HandshakeError {
-    /// The stream broke; a peer that does not believe us hangs up.
+    /// The stream failed. This is also what happens when the peer rejects our proof and disconnects.
     #[error(
         "connection lost during the handshake ({0}): the peer stopped, the network failed, or the peer has another cluster key or id"
     )]
     Io(#[from] io::Error),
-    /// Something else speaks there, or another version.
+    /// The peer uses another protocol or version.
     #[error("the peer uses another protocol or protocol version")]
     Protocol,
     /// The peer has another cluster key.
@@ -69,7 +69,7 @@ impl HandshakeError {
     }
 }
 
-/// Proves the key as the side that connected; returns the acceptor's hello.
+/// Runs the handshake as the connecting side, and returns the acceptor's hello.
 pub async fn initiate<S>(stream: &mut S, key: &ClusterKey, hello: &[u8]) -> Result<Vec<u8>, HandshakeError>
 where
     S: AsyncRead + AsyncWrite + Unpin,
@@ -77,7 +77,7 @@ where
     Ok(initiate_session(stream, key, hello).await?.peer_hello)
 }
 
-/// Proves the key as the side that was connected to; returns the initiator's hello.
+/// Runs the handshake as the accepting side, and returns the initiator's hello.
 pub async fn accept<S>(stream: &mut S, key: &ClusterKey, hello: &[u8]) -> Result<Vec<u8>, HandshakeError>
 where
     S: AsyncRead + AsyncWrite + Unpin,
@@ -85,7 +85,7 @@ where
     Ok(accept_session(stream, key, hello).await?.peer_hello)
 }
 
-/// What a handshake leaves: the peer's hello, and a key that only these two ends have and only this once.
+/// The result of a handshake: the peer's hello, and a session key unique to this connection.
 pub struct Session {
     pub(crate) peer_hello: Vec<u8>,
     pub(crate) key: ClusterKey,
@@ -95,7 +95,7 @@ pub struct Session {
 }
 
 impl Session {
-    /// What the peer said of itself.
+    /// Returns the peer's authenticated hello.
     pub fn peer_hello(&self) -> &[u8] {
         &self.peer_hello
     }
@@ -118,7 +118,7 @@ impl Session {
         self.exchange_keys(stream).await?.into_channel(is_initiator).map_err(|_| HandshakeError::Protocol)
     }
 
-    /// How a connection is protected whose peer reaches into memory.
+    /// Returns the protection state of an `shm` or `verbs` connection, with a payload cipher if `encrypts` is set.
     pub(crate) async fn protection<S>(
         self,
         stream: &mut S,
@@ -156,7 +156,7 @@ impl Session {
     }
 }
 
-/// As [`initiate`], for ends that may want to encrypt what follows.
+/// Like [`initiate`], but returns a session that can encrypt the rest of the stream.
 pub async fn initiate_session<S>(
     stream: &mut S,
     key: &ClusterKey,
@@ -179,7 +179,7 @@ where
     Ok(Session { peer_hello, key: proofs.session_key(), ephemeral, peer_nonce, is_initiator: true })
 }
 
-/// As [`accept`], for ends that may want to encrypt what follows.
+/// Like [`accept`], but returns a session that can encrypt the rest of the stream.
 pub async fn accept_session<S>(
     stream: &mut S,
     key: &ClusterKey,
@@ -191,7 +191,7 @@ where
     accept_session_with(stream, |_| key.clone(), hello).await
 }
 
-/// As [`accept_session`], with the key that is to be proved by who says this of itself.
+/// Like [`accept_session`], but `key_for` selects the key based on the peer's hello.
 pub async fn accept_session_with<S>(
     stream: &mut S,
     key_for: impl FnOnce(&[u8]) -> ClusterKey,
@@ -234,7 +234,7 @@ fn opening(hello: &[u8]) -> Result<(Vec<u8>, EphemeralKeyPair), HandshakeError> 
     Ok((bytes, ephemeral))
 }
 
-/// All bytes of the peer's opening, and the hello in it.
+/// Reads the peer's opening. Returns all its bytes, and the hello within it.
 pub(crate) async fn read_opening<S: AsyncRead + Unpin>(
     stream: &mut S,
 ) -> Result<(Vec<u8>, Vec<u8>), HandshakeError> {
@@ -260,7 +260,7 @@ struct Proofs {
 
 impl Proofs {
     fn new(key: &ClusterKey, initiator_opening: &[u8], acceptor_opening: &[u8]) -> Self {
-        // An opening contains its own length, so that the two cannot be cut elsewhere.
+        // Each opening contains its own length, so the concatenation is unambiguous.
         let transcript = blake3::Hasher::new_derive_key(CONTEXT)
             .update(initiator_opening)
             .update(acceptor_opening)
@@ -286,7 +286,7 @@ mod tests {
     use crate::document::assert_documented;
     use tokio::io::{DuplexStream, duplex};
 
-    /// As at the door for clients from outside.
+    /// Uses the well-known handshake key of the listener for external clients.
     #[test]
     fn handshake_matches_documented_vectors() {
         let opening = |nonce: u8| {
@@ -434,7 +434,7 @@ mod tests {
         let key = ClusterKey::generate();
         let (mut left, mut wire) = duplex(4096);
         let attack = async {
-            // Returns the initiator's own opening as the acceptor's, with a proof of the wrong length of thought.
+            // Reflect the initiator's opening back to it, with a bogus proof.
             let mut opening = [0; OPENING_BYTES];
             wire.read_exact(&mut opening).await.unwrap();
             wire.write_all(&opening).await.unwrap();

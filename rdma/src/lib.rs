@@ -1,18 +1,12 @@
-//! tenfour: the fabric: registered memory, grants, connections, one-sided operations.
+//! The tenfour fabric: registered memory, grants, connections and one-sided operations.
 //!
-//! A [`Domain`] owns one registered [`Pool`] and the connections made with it, by any of the providers that it carries. A [`Connection`] behaves as an RC queue pair
-//! does: operations are executed in the order they were posted, the responder checks every access against what was granted
-//! over this very connection (key, exact range, one right, expiry), and the first operation that fails moves both ends
-//! into the error state, where everything else is flushed. An operation owns its memory until it completes: dropping a
-//! future stops a wait, never a transfer.
+//! A [`Domain`] owns one registered [`Pool`] and the connections that use it, over any of its providers. A [`Connection`] behaves like an RC queue pair. Operations execute in the order they were posted. The responder checks every access against the grants of that connection (key, exact range, one right, expiry). The first failed operation moves both ends into the error state, and all others are flushed. An operation owns its memory until it completes: dropping a future stops waiting, but never cancels a transfer.
 //!
-//! Three providers share one engine and one conformance suite (`tests/rdma/conformance.rs`): `shm` for processes of one host, `verbs` for
-//! RDMA devices (cargo feature `verbs`) and `tcp` for everything else. The heads of their modules draw every byte that they exchange,
-//! and tell what each can and cannot enforce.
+//! Three providers share one engine and one conformance suite (`tests/conformance.rs`): `shm` for processes on one host, `verbs` for RDMA devices (cargo feature `verbs`), and `tcp` for everything else. Each provider's module documents its wire format, and what it can and cannot enforce.
 //!
-//! A [`ForeignDomain`] is separate: its queue pairs are connected manually, to clients that do not speak the protocol of the fabric.
+//! A [`ForeignDomain`] is separate: its queue pairs are connected manually, to clients that do not speak the fabric protocol.
 //!
-//! This crate knows nothing of objects, shards or S3, and never retries an operation: who posted it decides.
+//! This crate knows nothing about objects, shards or S3, and leaves all retries to the caller.
 
 mod completion;
 mod config;

@@ -1,4 +1,4 @@
-//! One end of a connection, whichever provider carries it.
+//! Dispatches a connection's operations to its provider.
 
 use crate::engine::QueuePair;
 use crate::engine::grants::{GrantKey, Right, random_key};
@@ -32,7 +32,7 @@ impl Link {
         }
     }
 
-    /// Closed by the system when this process is gone.
+    /// Returns a descriptor that the kernel closes when this process exits.
     pub(crate) fn liveness_fd(&self) -> BorrowedFd<'_> {
         match self {
             Self::Shm(link) => link.liveness_fd(),
@@ -51,13 +51,13 @@ impl Link {
         }
     }
 
-    /// Someone waits for the completion of the operation with this sequence (or of as many as there are).
+    /// Signals that a task is waiting for the operation with this sequence number, or for all posted so far if there are fewer.
     pub(crate) fn request_completion(&self, sequence: u64) {
         match self {
             Self::Shm(link) => link.request_completion(sequence),
-            // Completions on a stream come by themselves.
+            // TCP delivers completions without being asked.
             Self::Tcp(_) => {}
-            // So they do from a device.
+            // So does an RDMA device.
             #[cfg(feature = "verbs")]
             Self::Verbs(_) => {}
         }
@@ -84,7 +84,7 @@ impl Link {
         }
     }
 
-    /// Who gives a grant its key. `host` has the memory, if it is not the pool's.
+    /// Returns the function that allocates a grant's key. `host` is set for memory outside the pool.
     #[cfg_attr(not(feature = "verbs"), allow(unused_variables, clippy::needless_pass_by_value))]
     pub(crate) fn key_allocator(
         &self,
@@ -97,7 +97,7 @@ impl Link {
         }
     }
 
-    /// Memory that is not the pool's is going to be worked in: a device has to know it.
+    /// Registers memory outside the pool with the RDMA device, before an operation uses it.
     #[cfg_attr(not(feature = "verbs"), allow(unused_variables, clippy::unnecessary_wraps))]
     pub(crate) fn prepare(&self, host: Option<&Arc<AdoptedMemory>>) -> Result<(), OperationError> {
         #[cfg(feature = "verbs")]
@@ -107,8 +107,7 @@ impl Link {
         Ok(())
     }
 
-    /// A grant expires after so long: where a device checks accesses, somebody here must end it. The others look at the time
-    /// themselves at each access.
+    /// Schedules a grant's revocation on `verbs`, where the device checks accesses. Other providers check the expiry at each access.
     #[cfg_attr(not(feature = "verbs"), allow(unused_variables))]
     pub(crate) fn schedule_expiry(&self, expires: Duration) {
         #[cfg(feature = "verbs")]
@@ -136,7 +135,7 @@ impl Link {
     }
 }
 
-/// A link that its domain watches without keeping it.
+/// A weak reference to a link, for the domain's watchdog.
 pub(crate) enum WeakLink {
     Shm(Weak<ShmLink>),
     Tcp(Weak<TcpLink>),

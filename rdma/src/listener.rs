@@ -1,6 +1,4 @@
-//! Accepting connections. Each one proves the cluster key in a task of its own, so that a slow or silent one keeps nobody
-//! waiting, and is handed to `accept` with its private data only then. When too many have not proved it, the one that has had the most time for
-//! it has to go.
+//! Accepts fabric connections. Each one authenticates with the cluster key in its own task, so that a slow or silent peer delays no other, and only then reaches `accept` with its private data. If too many are unauthenticated, the oldest is evicted.
 
 use crate::config::{HANDSHAKE_DEADLINE, INCOMING_MAX, PRIVATE_DATA_BYTES_MAX};
 use crate::connection::Connection;
@@ -28,17 +26,16 @@ use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-/// After a failed `accept(2)` (no descriptors left), so long until the next.
+/// Pause after a failed `accept(2)`, such as when file descriptors run out.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 impl Domain {
-    /// Accepts connections there.
+    /// Listens on an endpoint.
     pub async fn listen(&self, at: &Endpoint) -> Result<Listener, ListenError> {
         Listener::bind(self.clone(), at).await
     }
 
-    /// Accepts connections at all of these places. It goes on without those that are not required, and without addresses that this host lacks as long
-    /// as it listens at another one of their provider: a port may be down. Both are logged. The error has the place.
+    /// Listens on all these endpoints. Logs and skips optional ones that fail, and addresses that this host lacks (a port may be down) as long as another endpoint of the same provider works. The error includes the failed endpoint.
     pub async fn listen_all(
         &self,
         endpoints: &[ListenEndpoint],
@@ -102,12 +99,12 @@ impl Listener {
         Ok(Self { endpoint, incoming, task })
     }
 
-    /// The next peer that proved the key, for the caller to accept or reject.
+    /// Waits for the next authenticated peer, which the caller must accept or reject.
     pub async fn accept(&mut self) -> Result<Incoming, AcceptError> {
         self.incoming.recv().await.ok_or(AcceptError::Ended)
     }
 
-    /// Where it listens, with the port that was chosen.
+    /// Returns the bound endpoint, including the assigned port.
     pub fn local_endpoint(&self) -> Endpoint {
         self.endpoint.clone()
     }
@@ -143,7 +140,7 @@ impl Socket {
                 *address,
                 INCOMING_MAX,
             )?)),
-            // No domain carries what its build lacks, and names were looked up.
+            // Unreachable: no domain supports a provider that is not built in, and host names are already resolved.
             #[cfg(not(feature = "verbs"))]
             Endpoint::Verbs(_) => Err(io::ErrorKind::Unsupported.into()),
             Endpoint::TcpHost(_) | Endpoint::VerbsHost(_) => Err(io::ErrorKind::InvalidInput.into()),
@@ -179,7 +176,7 @@ impl Stream {
 }
 
 impl Stream {
-    /// Whether it ends before its first byte: so load balancers and supervisors find out whether a process listens.
+    /// Returns whether the stream closes before its first byte, as the health checks of load balancers and supervisors do.
     async fn is_probe(&self) -> bool {
         match self {
             Self::Tcp(stream) => !matches!(stream.peek(&mut [0]).await, Ok(1..)),
@@ -236,7 +233,7 @@ async fn accept_all(domain: Domain, mut socket: Socket, deliver: mpsc::Sender<In
     }
 }
 
-/// The handshake, and what the initiator asks for.
+/// Authenticates the peer and reads its connection request.
 async fn handshake(domain: Domain, stream: Stream) -> Result<Incoming, ConnectError> {
     let key = domain.local().config.cluster_key.clone();
     let provider = stream.provider();
@@ -274,7 +271,7 @@ enum AuthenticatedStream {
 }
 
 impl AuthenticatedStream {
-    /// Tells the peer that it gets no connection.
+    /// Sends the peer a rejection.
     async fn reject(self, local: &LocalEnd, key: &ClusterKey) -> Result<(), ConnectError> {
         let setup = |provider| local.setup(Kind::Reject, provider, Vec::new());
         match self {
@@ -286,7 +283,7 @@ impl AuthenticatedStream {
     }
 }
 
-/// A peer that proved the key and waits for an answer. Dropping it hangs up.
+/// An authenticated peer that waits to be accepted or rejected. Dropping it disconnects.
 pub struct Incoming {
     domain: Domain,
     session: Session,
@@ -295,25 +292,23 @@ pub struct Incoming {
 }
 
 impl Incoming {
-    /// What would carry the connection.
+    /// Returns the connection's provider.
     pub fn provider(&self) -> Provider {
         self.request.provider
     }
 
-    /// What the peer sent along.
+    /// Returns the private data of the peer's request.
     pub fn private_data(&self) -> &[u8] {
         &self.request.private_data
     }
 
-    /// Takes the connection; `private_data` is for the peer, at most 56 bytes.
+    /// Accepts the connection, and sends the peer `private_data` (at most 56 bytes).
     pub async fn accept(self, private_data: Vec<u8>) -> Result<Connection, ConnectError> {
         let domain = self.domain.clone();
         self.accept_into(&domain, private_data).await
     }
 
-    /// Takes it into another domain than the one that listens: its memory is that one's alone. For peers
-    /// that must not see each other's memory where a provider cannot keep them from looking (`shm`). A `verbs` connection stays in
-    /// the protection domain that it was asked for in: give the domain that listens.
+    /// Accepts the connection into `domain` instead of the listening one, so that it can reach only that domain's memory. This isolates peers from each other where the provider cannot (`shm`). A `verbs` connection stays in the protection domain of its request, so pass the listening domain.
     pub async fn accept_into(
         self,
         domain: &Domain,
@@ -352,7 +347,7 @@ impl Incoming {
         accepted.await.map_err(|_| ConnectError::Timeout)?
     }
 
-    /// Says no.
+    /// Rejects the connection.
     pub async fn reject(self) {
         let rejected = self.stream.reject(self.domain.local(), &self.session.key);
         let sent = timeout(HANDSHAKE_DEADLINE.scaled(), rejected);
@@ -389,7 +384,7 @@ mod tests {
     async fn one_of_several_addresses_may_be_unavailable() {
         let config = crate::DomainConfig::new(Provider::Tcp, "test", ClusterKey::generate(), 1 << 20);
         let domain = Domain::open(config).unwrap();
-        // Of a network for documentation (RFC 5737).
+        // 192.0.2.1 is reserved for documentation (RFC 5737).
         let [first, unavailable, second] = ["127.0.0.2", "192.0.2.1", "127.0.0.3"]
             .map(|address| ListenEndpoint::from(format!("tcp:{address}:0").parse::<Endpoint>().unwrap()));
         let listeners = domain.listen_all(&[first.clone(), unavailable.clone(), second]).await.unwrap();

@@ -1,4 +1,4 @@
-//! This end of all connections of a domain: what it was opened with, its memory, and what every provider makes of them.
+//! The local end of a domain's connections: its configuration and memory, and the setup helpers that all providers share.
 
 use crate::config::DomainConfig;
 use crate::engine::QueuePair;
@@ -12,14 +12,13 @@ use tokio::io::{AsyncRead, AsyncWrite};
 
 static NEXT_CONNECTION: AtomicU64 = AtomicU64::new(1);
 
-/// See the module.
 pub(crate) struct LocalEnd {
     pub(crate) config: DomainConfig,
     pub(crate) pool: Pool,
 }
 
 impl LocalEnd {
-    /// Proves the cluster key as the side that connected.
+    /// Authenticates with the cluster key, as the initiator.
     pub(crate) async fn authenticate<S>(&self, stream: &mut S) -> Result<Session, ConnectError>
     where
         S: AsyncRead + AsyncWrite + Unpin,
@@ -27,24 +26,24 @@ impl LocalEnd {
         Ok(initiate_session(stream, &self.config.cluster_key, b"fabric").await?)
     }
 
-    /// This end's message of the set-up.
+    /// Builds this end's setup message.
     pub(crate) fn setup(&self, kind: Kind, provider: Provider, private_data: Vec<u8>) -> Setup {
         let pool_bytes = self.pool.capacity_bytes() as u64;
         Setup { kind, provider, private_data, encryption: EncryptionOffer::PlainText, pool_bytes }
     }
 
-    /// The answer that accepts a request, and says whether what follows is encrypted.
+    /// Builds the response that accepts a request, and states whether the connection is encrypted.
     pub(crate) fn accept(&self, provider: Provider, encrypts: bool, private_data: Vec<u8>) -> Setup {
         let encryption = if encrypts { EncryptionOffer::Preferred } else { EncryptionOffer::PlainText };
         Setup { encryption, ..self.setup(Kind::Accept, provider, private_data) }
     }
 
-    /// The answer to who speaks plain text only, where that is refused.
+    /// Builds the rejection for a plaintext-only peer when encryption is required.
     pub(crate) fn reject_plain_text(&self, provider: Provider) -> Setup {
         Setup { encryption: EncryptionOffer::Required, ..self.setup(Kind::Reject, provider, Vec::new()) }
     }
 
-    /// What it offers where the peer reaches into memory.
+    /// Returns the encryption offer for providers whose peers access memory directly.
     pub(crate) fn offer(&self) -> EncryptionOffer {
         match self.config.encrypts_payloads {
             true => EncryptionOffer::for_payloads(self.config.encryption),
@@ -52,16 +51,16 @@ impl LocalEnd {
         }
     }
 
-    /// The engine of a new connection, before the peer's set-up has come.
+    /// Creates a queue pair before the peer's setup message has arrived.
     pub(crate) fn unconnected_queue_pair(&self) -> QueuePair {
         let id = NEXT_CONNECTION.fetch_add(1, Ordering::Relaxed);
         QueuePair::new(id, self.pool.clone(), self.config.tunables.clone())
     }
 
-    /// The engine of a new connection.
+    /// Creates the queue pair of an established connection.
     pub(crate) fn queue_pair(&self, peer_private_data: Vec<u8>, protection: Protection) -> QueuePair {
         let pair = self.unconnected_queue_pair();
-        // A blank one has neither yet.
+        // Cannot fail, since a new queue pair has neither value set.
         let _ = (pair.peer_private_data.set(peer_private_data), pair.protection.set(protection));
         pair
     }

@@ -1,7 +1,6 @@
-//! The NUMA nodes that this process may run on, and how far cards are from them: `/sys/devices/system/node`, below a root folder that
-//! a planted one can stand for.
+//! The NUMA nodes that this process may run on, and their distances to devices. Read from `/sys/devices/system/node` under a root directory that tests can replace.
 //!
-//! Where the process may run on one node only, as on most machines, there is nothing to choose and nothing to ask.
+//! If the process can run on only one node, as on most machines, no NUMA decisions or queries are made.
 
 use rustix::process::getpid;
 use rustix::thread::{CpuSet, sched_getaffinity, sched_getcpu};
@@ -9,12 +8,11 @@ use std::fs::read_to_string;
 use std::path::Path;
 use std::sync::OnceLock;
 
-/// From a node to itself, as the kernel counts.
+/// The kernel's distance from a node to itself.
 const LOCAL_DISTANCE: u32 = 10;
-/// Larger numbers of processors and nodes are none.
+/// Upper bound for plausible CPU and node numbers.
 const NUMBER_MAX: usize = 1 << 16;
 
-/// See the module.
 #[derive(Debug)]
 pub(crate) struct Numa {
     nodes: Vec<Node>,
@@ -23,18 +21,18 @@ pub(crate) struct Numa {
 #[derive(Debug)]
 struct Node {
     number: usize,
-    /// Those that the process may use.
+    /// The node's CPUs that the process may use.
     processors: Vec<usize>,
-    /// To each node.
+    /// Distance to each online node.
     distances: Vec<(usize, u32)>,
 }
 
 impl Numa {
-    /// Of this process, as it was started.
+    /// Returns the topology for this process's CPU affinity, computed once.
     pub(crate) fn for_process() -> &'static Self {
         static TOPOLOGY: OnceLock<Numa> = OnceLock::new();
         TOPOLOGY.get_or_init(|| {
-            // That of the first thread: others may be pinned. Machines with more processors than fit the set do not tell.
+            // Use the main thread's affinity, since others may be pinned. The call fails on machines with more CPUs than the set holds.
             let allowed = sched_getaffinity(Some(getpid())).ok();
             Self::read(Path::new("/"), |processor| {
                 allowed
@@ -44,7 +42,7 @@ impl Numa {
         })
     }
 
-    /// Of a machine, and a process that may run on some of its processors.
+    /// Reads the topology under `root`, restricted to the CPUs that `may_run_on` accepts.
     pub(crate) fn read(root: &Path, may_run_on: impl Fn(usize) -> bool) -> Self {
         let dir = root.join("sys/devices/system/node");
         let text = |name: &str| read_to_string(dir.join(name)).unwrap_or_default();
@@ -60,7 +58,7 @@ impl Numa {
         Self { nodes: online.iter().copied().filter_map(node).collect() }
     }
 
-    /// From the nearest processor of the process to a card; the least there is where the card's node is not known.
+    /// Returns the distance from the process's nearest CPU to a device, or the minimum if the device's node is unknown.
     pub(crate) fn distance_to(&self, device_node: Option<usize>) -> u32 {
         let from = |node: &Node| {
             node.distances.iter().find(|(to, _)| Some(*to) == device_node).map(|(_, distance)| *distance)
@@ -68,7 +66,7 @@ impl Numa {
         self.nodes.iter().filter_map(from).min().unwrap_or(LOCAL_DISTANCE)
     }
 
-    /// The node that the calling thread runs on now; `None` where that is always the same one.
+    /// Returns the calling thread's current node, or `None` if the process has only one.
     pub(crate) fn current(&self) -> Option<usize> {
         if self.nodes.len() < 2 {
             return None;
@@ -77,7 +75,7 @@ impl Numa {
         self.nodes.iter().find(|node| node.processors.contains(&processor)).map(|node| node.number)
     }
 
-    /// The processors of a node, where the process may run on those of others too.
+    /// Returns a node's usable CPUs, or `None` if the process has only one node.
     #[cfg(feature = "verbs")]
     pub(crate) fn processors_of(&self, number: usize) -> Option<&[usize]> {
         let found = self.nodes.iter().find(|node| node.number == number);
@@ -85,7 +83,7 @@ impl Numa {
     }
 }
 
-/// `0-3,8` as the kernel writes lists.
+/// Parses a kernel list such as `0-3,8`.
 fn parse_list(list: &str) -> Vec<usize> {
     let range = |part: &str| {
         let (first, last) = part.split_once('-').unwrap_or((part, part));

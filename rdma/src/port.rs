@@ -1,15 +1,15 @@
-//! The ports of a host's RDMA devices, as `/sys/class/infiniband` shows them (Documentation/ABI/stable/sysfs-class-infiniband of the kernel).
+//! The ports of a host's RDMA devices, read from `/sys/class/infiniband` (see the kernel's Documentation/ABI/stable/sysfs-class-infiniband).
 //!
-//! They are read below a root folder, so that a planted one can stand for a host. No library and no build with `verbs` is needed.
+//! Paths are relative to a root directory that tests can replace. Neither a library nor the `verbs` feature is needed.
 
 use std::fs;
 use std::net::{IpAddr, Ipv6Addr};
 use std::path::Path;
 
-/// What is spoken at a port.
+/// A port's RDMA protocol.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum PortKind {
-    /// With a subnet manager, without IP addresses in GIDs.
+    /// Uses a subnet manager, and has no IP addresses in its GIDs.
     InfiniBand,
     /// RDMA over Ethernet.
     Roce,
@@ -17,23 +17,21 @@ pub enum PortKind {
     Iwarp,
 }
 
-/// A port.
 #[derive(Clone, Debug)]
 pub struct Port {
     /// The device, such as `mlx5_0`.
     pub device: String,
     number: String,
-    /// What is spoken there.
     pub kind: PortKind,
-    /// Soft-RoCE and its like, which no card stands behind.
+    /// Whether the device is emulated, such as Soft-RoCE.
     pub is_software: bool,
-    /// Whether its link is up, and set up.
+    /// Whether the link is up and configured.
     pub is_active: bool,
-    /// The NUMA node that the card is plugged into, where there are several.
+    /// The device's NUMA node, on hosts with several.
     pub numa_node: Option<usize>,
     /// Its network interface, such as `eth1`.
     pub interface: Option<String>,
-    /// The addresses of its GIDs, with their kind: `RoCE v2` or `IB/RoCE v1`.
+    /// The port's GIDs and their types: `RoCE v2` or `IB/RoCE v1`.
     pub gids: Vec<(Ipv6Addr, String)>,
 }
 
@@ -56,7 +54,7 @@ impl Port {
         let gid_interface = |index: &String| {
             Some(read_attribute(&format!("gid_attrs/ndevs/{index}"))).filter(|it| !it.is_empty())
         };
-        // A card with several ports has an interface for each, which counts them from 0.
+        // A multi-port device has one interface per port, numbered from 0 in `dev_port`.
         let is_of_port = |interface: &&String| {
             let dev_port = text(&format!("device/net/{interface}/dev_port")).parse::<u32>();
             dev_port.is_ok_and(|dev_port| number.parse() == Ok(dev_port + 1))
@@ -69,32 +67,32 @@ impl Port {
             device: device.to_owned(),
             number: number.to_owned(),
             kind,
-            // As the provider tells them apart (verbs/device.rs).
+            // The same test as in verbs/device.rs.
             is_software: !dir.join("device").exists(),
             is_active: read_attribute("state").ends_with("ACTIVE"),
-            // -1: there is only one.
+            // The file has -1 on hosts with a single node.
             numa_node: text("device/numa_node").parse().ok(),
             interface: gid_indexes.iter().find_map(gid_interface).or_else(device_interface),
             gids: gids.collect(),
         }
     }
 
-    /// Its number on the device, from 1.
+    /// Returns the port number on its device, starting at 1.
     pub fn number(&self) -> &str {
         &self.number
     }
 
-    /// A file of the port, from the root.
+    /// Returns the path of a port attribute, relative to the root.
     pub fn sysfs_path(&self, name: &str) -> String {
         format!("sys/class/infiniband/{}/ports/{}/{name}", self.device, self.number)
     }
 
-    /// A file of the card in its slot, from the root.
+    /// Returns the path of an attribute of the physical device, relative to the root.
     pub fn device_sysfs_path(&self, name: &str) -> String {
         format!("sys/class/infiniband/{}/device/{name}", self.device)
     }
 
-    /// What it is called in a sentence.
+    /// Returns the port's name for messages.
     pub fn name(&self) -> String {
         match &self.interface {
             Some(interface) => format!("{} ({interface})", self.device),
@@ -102,14 +100,14 @@ impl Port {
         }
     }
 
-    /// The addresses by which connections over RoCE v2 find it.
+    /// Returns the port's routable RoCE v2 addresses.
     pub fn addresses(&self) -> impl Iterator<Item = IpAddr> {
         let routed = self.gids.iter().filter(|(gid, kind)| kind == "RoCE v2" && !gid.is_unicast_link_local());
         routed.map(|(gid, _)| IpAddr::V6(*gid).to_canonical())
     }
 }
 
-/// All ports of a host, whose files are below `root`.
+/// Returns all RDMA ports in the sysfs tree under `root`.
 pub fn ports(root: &Path) -> Vec<Port> {
     let (devices, mut ports) = (root.join("sys/class/infiniband"), Vec::new());
     for device in list_dir(&devices) {
@@ -119,7 +117,7 @@ pub fn ports(root: &Path) -> Vec<Port> {
     ports
 }
 
-/// Without white space around it; empty where there is no such file, or it cannot be read.
+/// Reads and trims a file. Returns an empty string on any error.
 fn read_trimmed(path: &Path) -> String {
     fs::read(path).map(|bytes| String::from_utf8_lossy(&bytes).trim().to_owned()).unwrap_or_default()
 }
@@ -131,7 +129,7 @@ fn list_dir(dir: &Path) -> Vec<String> {
     names
 }
 
-/// A host of these files.
+/// Creates a temporary sysfs tree with these files.
 #[cfg(test)]
 pub(crate) fn mock_sysfs(files: &[(&str, &str)]) -> tempfile::TempDir {
     let root = tempfile::tempdir().unwrap();
@@ -143,7 +141,7 @@ pub(crate) fn mock_sysfs(files: &[(&str, &str)]) -> tempfile::TempDir {
     root
 }
 
-/// Two NUMA nodes with a card each: that of the first has two ports, of which the second is down.
+/// Two NUMA nodes with one device each. The first device has two ports, and its second port is down.
 #[cfg(test)]
 pub(crate) const TWO_CARDS: &[(&str, &str)] = &[
     ("sys/devices/system/node/online", "0-1\n"),

@@ -1,8 +1,6 @@
-//! The rails of this host: the ports of its RDMA devices, each of which leads to the other hosts by a link of its own.
+//! This host's rails: its RDMA ports, each with its own link to the other hosts.
 //!
-//! A peer that listens at several addresses is connected to at one of them, the next peer at another one: together, the connections use all
-//! links. Ports near the processors that this process may run on come first. A port that is down comes last, as does what is no port of an RDMA device
-//! where there is one. Which port leads to an address is asked of the kernel's routes.
+//! Connections to peers with several addresses rotate among those addresses, so that together they use all links. Ports close to this process's CPUs are tried first; routes through other interfaces, and then through ports that are down, come last. The kernel's routing table determines which port leads to an address.
 
 use crate::numa::Numa;
 use crate::port::{Port, ports};
@@ -14,15 +12,15 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// To read all ports takes hundreds of small files, and many peers may be looked for at once.
+/// How long the ports are cached. Reading them takes hundreds of small files, and many peers may be resolved at once.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
-/// Nothing is sent there.
+/// Placeholder port for route lookups; nothing is sent to it.
 const ANY_PORT: u16 = 9;
 
-/// All rails, as they are now.
+/// A snapshot of the host's rails.
 pub(crate) struct Rails {
     all: Vec<Rail>,
-    /// The address that packets to another one leave by.
+    /// Returns the source address that packets to a destination would use.
     source_address_for: fn(IpAddr) -> Option<IpAddr>,
 }
 
@@ -30,19 +28,19 @@ struct Rail {
     name: String,
     addresses: Vec<IpAddr>,
     is_active: bool,
-    #[cfg_attr(not(feature = "verbs"), allow(dead_code))] // Where registered memory goes.
+    #[cfg_attr(not(feature = "verbs"), allow(dead_code))] // Used to place registered memory.
     numa_node: Option<usize>,
     distance: u32,
 }
 
-/// How a connection would go, the best first.
+/// The route that a connection would take, ordered from best to worst.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 enum Route {
-    /// By a port so far from this process.
+    /// Through an active port at this NUMA distance.
     Rail(u32),
-    /// By none that is known.
+    /// Not through any known RDMA port.
     Other,
-    /// By a port that is down.
+    /// Through a port that is down.
     Down,
 }
 
@@ -51,7 +49,7 @@ impl Rails {
         Self::read(Path::new("/"), addresses_of, source_address_for, Numa::for_process())
     }
 
-    /// The same, as they were a moment ago.
+    /// Like `discover`, but cached for `REFRESH_INTERVAL`.
     fn cached() -> Arc<Self> {
         static LAST: Mutex<Option<(Instant, Arc<Rails>)>> = Mutex::new(None);
         let mut last = LAST.lock();
@@ -74,7 +72,7 @@ impl Rails {
         let rail = |port: Port| {
             let mut addresses: Vec<IpAddr> = port.addresses().collect();
             if addresses.is_empty() {
-                // As on InfiniBand, whose GIDs have none.
+                // InfiniBand GIDs, for example, contain no IP addresses.
                 addresses = port.interface.as_deref().map(&addresses_of).unwrap_or_default();
             }
             addresses.sort_by_key(IpAddr::is_ipv6);
@@ -84,7 +82,7 @@ impl Rails {
         Self { all: ports(root).into_iter().map(rail).collect(), source_address_for }
     }
 
-    /// Where to listen to be reached by every port that works: an address of each.
+    /// Returns one listen address for each active port.
     pub(crate) fn addresses(&self) -> Vec<IpAddr> {
         let address = |rail: &Rail| {
             let found = rail.addresses.first().copied().filter(|_| rail.is_active);
@@ -99,7 +97,7 @@ impl Rails {
         self.all.iter().filter_map(address).collect()
     }
 
-    /// The NUMA nodes of those ports that are as near to this process as any.
+    /// Returns the NUMA nodes of the active ports closest to this process.
     #[cfg(feature = "verbs")]
     pub(crate) fn numa_nodes(&self) -> Vec<usize> {
         let active = || self.all.iter().filter(|rail| rail.is_active);
@@ -122,8 +120,7 @@ impl Rails {
     }
 }
 
-/// The endpoints of one peer in the order in which they are to be tried. Those of one provider that stand side by side are alternatives: each number
-/// `turn` begins at another one of the best.
+/// Orders a peer's endpoints for connecting. Adjacent endpoints of one provider are alternatives, and `rotation` selects which of the best comes first.
 pub(crate) fn spread(endpoints: Vec<Endpoint>, rotation: usize) -> Vec<Endpoint> {
     if !has_alternatives(&endpoints) {
         return endpoints;
@@ -132,8 +129,7 @@ pub(crate) fn spread(endpoints: Vec<Endpoint>, rotation: usize) -> Vec<Endpoint>
     sort_by_route(endpoints, rotation, |endpoint| rails.route_to(endpoint))
 }
 
-/// Endpoints in their order, but of those over RDMA devices that stand side by side the ones first that the nearest ports of this host lead to, and
-/// last those by ports that are down.
+/// Sorts each run of adjacent `verbs` endpoints: those reached through this host's nearest ports first, and those through ports that are down last. Other endpoints keep their order.
 pub fn nearest_first(endpoints: Vec<Endpoint>) -> Vec<Endpoint> {
     if !has_alternatives(&endpoints) {
         return endpoints;
@@ -170,7 +166,7 @@ fn addresses_of(interface: &str) -> Vec<IpAddr> {
     own.map(|entry| entry.ip()).collect()
 }
 
-/// Asks for a route, and sends nothing.
+/// Looks up the route's source address without sending anything.
 fn source_address_for(address: IpAddr) -> Option<IpAddr> {
     let any: IpAddr = match address {
         IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
@@ -186,7 +182,7 @@ mod tests {
     use super::*;
     use crate::port::{TWO_CARDS, mock_sysfs};
 
-    /// The networks 10.0.1, 10.0.3 (whose port is down) and 10.0.2 are those of the ports, and 10.0.9 that of another interface.
+    /// The ports are on the networks 10.0.1, 10.0.3 (down) and 10.0.2; 10.0.9 is on another interface.
     fn rails(processors: &[usize]) -> Rails {
         let root = mock_sysfs(TWO_CARDS);
         let numa = Numa::read(root.path(), |processor| processors.contains(&processor));

@@ -1,5 +1,4 @@
-//! Connections over `shm` and `verbs` whose users want them encrypted: what they post and what arrives, translated by
-//! [`crate::wire::payload`].
+//! Encryption of posted and received operations on `shm` and `verbs` connections, using [`crate::wire::payload`].
 
 use crate::OperationError;
 use crate::engine::QueuePair;
@@ -7,19 +6,19 @@ use crate::engine::receive_queue::Received;
 use crate::engine::send_queue::{Completer, Operation};
 use crate::wire::payload::{MessageBody, PayloadCipher, SealGuard, WriteNotice};
 
-/// Places in the send queue that a chain takes: a WRITE at its end is followed by a message.
+/// Returns the number of send queue entries for an encrypted chain. A trailing WRITE needs an extra message.
 pub(crate) fn queue_entries(chain: &[(Operation, Completer)]) -> u32 {
     let is_write = matches!(chain.last(), Some((Operation::Write { .. }, _)));
     chain.len() as u32 + u32::from(is_write)
 }
 
-/// The same chain, encrypted. To be posted before the next one is sealed.
+/// Encrypts a chain. It must be posted before the next one is sealed.
 pub(crate) fn seal(
     sealing: &mut SealGuard<'_>,
     chain: Vec<(Operation, Completer)>,
 ) -> Result<Vec<(Operation, Completer)>, OperationError> {
     let mut sealed = Vec::with_capacity(chain.len() + 1);
-    // A WRITE of which no message has told yet.
+    // A WRITE that no message has announced yet.
     let mut pending_notice: Option<(WriteNotice, MessageBody, Completer)> = None;
     for (operation, done) in chain {
         match operation {
@@ -62,7 +61,7 @@ fn push_write_notice(
     }
 }
 
-/// What arrived says to the connection's user; `Ok(None)` if that is nothing, and an error if it is not the next thing that the peer said.
+/// Decrypts a received message. Returns `Ok(None)` if it has nothing for the user, and an error if it is not the peer's authentic next message.
 pub(crate) fn open(
     queue_pair: &QueuePair,
     payloads: &PayloadCipher,

@@ -1,6 +1,6 @@
-//! What an operator asks for: one provider by name, or the best that both ends can have.
+//! Fabric selection: one named provider, or the best that both ends support.
 //!
-//! Invariant: a provider that was named is the only one used. Nothing that follows from a [`Fabric`] goes on silently with another.
+//! Invariant: if a provider is named, it is the only one used. A [`Fabric`] never falls back to another silently.
 
 use crate::rails::Rails;
 use crate::{Endpoint, Provider, Unavailable};
@@ -11,65 +11,57 @@ use std::str::FromStr;
 use tenfour_types::HostPort;
 use thiserror::Error;
 
-/// All that `auto` considers, the preferred first: a device that both ends share, then one host's memory, then what every
-/// network carries.
+/// The providers that `auto` considers, in order of preference.
 const PREFERENCE: [Provider; 3] = [Provider::Verbs, Provider::Shm, Provider::Tcp];
 
 /// `auto`, `verbs`, `shm` or `tcp`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Fabric {
-    /// Whatever this machine can run; which of it carries a connection is decided for each peer.
+    /// Every provider available on this machine. The one to use is chosen per peer.
     #[default]
     Auto,
-    /// This one and no other.
+    /// Only this provider.
     Only(Provider),
 }
 
-/// Why what was asked for cannot be had.
+/// Why the configured fabric or listen addresses cannot be used.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum SelectionError {
-    /// The name of no provider.
+    /// The name is not that of a provider.
     #[error("invalid fabric {0:?}: must be auto, verbs, shm or tcp")]
     Unknown(String),
-    /// The provider that was named cannot be run here.
+    /// The named provider is unavailable on this machine.
     #[error(
         "fabric = {provider} is unavailable: {reason}; choose another provider, or auto to use any available one"
     )]
-    Unavailable {
-        /// Which.
-        provider: Provider,
-        /// Why.
-        reason: Unavailable,
-    },
-    /// Neither an endpoint nor an address nor a path.
+    Unavailable { provider: Provider, reason: Unavailable },
+    /// The text is not an endpoint, an address or a path.
     #[error(
         "invalid listen address {0:?}: expected ADDRESS:PORT (the address may be a host name or auto), an absolute socket PATH, shm:PATH, tcp:ADDRESS:PORT or verbs:ADDRESS:PORT"
     )]
     Malformed(String),
-    /// The list of places has an endpoint of another provider than the one that was named.
+    /// A listen endpoint belongs to a different provider than the configured one.
     #[error("fabric = {fabric} conflicts with the listen address {endpoint}; remove one of them")]
     ProviderMismatch {
-        /// What was named.
+        /// The configured provider.
         fabric: Provider,
-        /// What contradicts it.
+        /// The conflicting endpoint.
         endpoint: Endpoint,
     },
-    /// Nothing of what was listed is left.
+    /// None of the listen addresses is usable with this fabric.
     #[error("no listen address matches fabric = {fabric}: {needs}")]
     NoListenAddress {
-        /// What was asked for.
         fabric: Fabric,
-        /// What the list lacks.
+        /// The kind of address that is missing.
         needs: &'static str,
     },
 }
 
-/// An endpoint to listen at.
+/// An endpoint to listen on.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ListenEndpoint {
-    /// Where.
     pub endpoint: Endpoint,
-    /// Whether not to be able to is an error; else it is logged, and the others have to do.
+    /// Whether failing to listen is an error. If not, the failure is logged and the other endpoints are used.
     pub required: bool,
 }
 
@@ -79,8 +71,7 @@ impl From<Endpoint> for ListenEndpoint {
     }
 }
 
-/// What carries these places, each provider once and in their order; and those of them that need not be had, since no place that is
-/// required is theirs.
+/// Returns the distinct providers of these endpoints in order, and the subset that is optional because none of its endpoints is required.
 pub fn providers_of(addresses: &[ListenEndpoint]) -> (Vec<Provider>, Vec<Provider>) {
     let mut providers = Vec::new();
     for provider in addresses.iter().map(|at| at.endpoint.provider()) {
@@ -94,7 +85,7 @@ pub fn providers_of(addresses: &[ListenEndpoint]) -> (Vec<Provider>, Vec<Provide
 }
 
 impl Provider {
-    /// Whether this build has it and this machine can run it; else the reason, in one line. Looks for devices each time.
+    /// Checks that this build includes the provider and that this machine can run it. Probes for devices on every call.
     pub fn available(self) -> Result<(), Unavailable> {
         match self {
             Self::Shm | Self::Tcp => Ok(()),
@@ -110,7 +101,7 @@ impl Provider {
 const NO_VERBS: &str = "this build has no verbs support: build with --features verbs (needs libibverbs-dev, librdmacm-dev, pkg-config and libclang)";
 
 impl Fabric {
-    /// What this process is to carry, the preferred first. What `auto` leaves out is logged, in one line.
+    /// Returns the providers that this process uses, in order of preference. Logs those that `auto` skips.
     pub fn providers(self) -> Result<Vec<Provider>, SelectionError> {
         match self {
             Self::Only(provider) => match provider.available() {
@@ -121,9 +112,7 @@ impl Fabric {
         }
     }
 
-    /// Where a process listens that was given these places: endpoints; addresses, which stand for `verbs` and `tcp`; absolute
-    /// paths, which stand for `shm`; and `auto:PORT`, which stands for an address of each active port of this host's RDMA devices. The preferred
-    /// provider comes first, within one provider the order is kept.
+    /// Expands listen addresses into endpoints. An entry may be an endpoint, an address (for `verbs` and `tcp`), an absolute path (for `shm`), or `auto:PORT` (one address per active port of this host's RDMA devices). The result is sorted by provider preference, and otherwise keeps its order.
     pub fn endpoints(self, addresses: &[String]) -> Result<Vec<ListenEndpoint>, SelectionError> {
         self.endpoints_with_rails(addresses, || Rails::discover().addresses())
     }
@@ -149,7 +138,7 @@ impl Fabric {
                         .map_err(|reason| SelectionError::Unavailable { provider, reason })?;
                     endpoints.push(ListenEndpoint::from(endpoint));
                 }
-                // Without a port the others would not find this process, whatever else it listens at.
+                // Without an active port, other hosts could not reach this process, whatever else it listens on.
                 ListenSpec::Any(candidates) if candidates.is_empty() => {
                     let needs = "auto:PORT expands to the active ports of RDMA devices, and this host has none: specify an ADDRESS:PORT";
                     return Err(SelectionError::NoListenAddress { fabric: self, needs });
@@ -158,7 +147,7 @@ impl Fabric {
                     candidates
                         .into_iter()
                         .filter(|at| providers.contains(&at.provider()))
-                        // An address may be one that no device has.
+                        // The address may not belong to any RDMA device.
                         .map(|at| ListenEndpoint {
                             required: self != Self::Auto || at.provider() != Provider::Verbs,
                             endpoint: at,
@@ -189,11 +178,11 @@ fn is_available(provider: Provider) -> bool {
     }
 }
 
-/// Something to listen at.
+/// A parsed listen address.
 enum ListenSpec {
-    /// Named with its provider.
+    /// An endpoint with an explicit provider.
     Endpoint(Endpoint),
-    /// Whatever of these can be had.
+    /// Candidates, of which the available ones are used.
     Any(Vec<Endpoint>),
 }
 
@@ -208,7 +197,7 @@ impl ListenSpec {
                 addresses.flat_map(|at| [Endpoint::Verbs(at), Endpoint::Tcp(at)]).collect(),
             ));
         }
-        // `tcp:7001` lacks the address, and names no host.
+        // `tcp:7001` is an endpoint without an address, not a host named `tcp`.
         let is_provider = |address: &HostPort| matches!(address, HostPort::Name(name) if name.name().parse::<Provider>().is_ok());
         match text.parse::<HostPort>() {
             Ok(address) if !is_provider(&address) => {

@@ -1,24 +1,22 @@
-//! What the two ends say between the handshake and the first operation: request, then accept or reject. Fixed size, so that
-//! file descriptors can ride on its first byte, and sealed with the session's key.
+//! The setup messages exchanged between the handshake and the first operation: a request, then an accept or reject. They have a fixed size, so that file descriptors can be attached to the first byte, and are authenticated with the session key.
 //!
 //! ```text
 //! 0 kind   1 provider   2 length of private data   3..59 private data   59 encryption (tcp)   60..64 zero
 //! 64..72 bytes of the pool (shm)   72..96 zero   96..128 MAC over label and 0..96
 //! ```
 //!
-//! Encryption is what the initiator offers ([`EncryptionOffer`]), and in an accept whether everything behind it is encrypted (0 or 2). In a reject, a 3
-//! says that plain text is refused. Older versions write a zero there and do not look.
+//! In a request, the encryption byte is the initiator's offer ([`EncryptionOffer`]). In an accept, it states whether all later traffic is encrypted (0 or 2). In a reject, 3 means that plaintext is not allowed. Older versions write zero and ignore the byte.
 
 use crate::config::PRIVATE_DATA_BYTES_MAX;
 use crate::wire::{EncryptionOffer, PlainTextRejected};
 use crate::{ClusterKey, ConnectError, Provider};
 
-/// Bytes of an encoded set-up.
+/// Size of an encoded setup message.
 pub(crate) const SETUP_BYTES: usize = 128;
 pub(crate) const SIGNED_BYTES: usize = 96;
 const ENCRYPTION_OFFSET: usize = 59;
 
-/// Which end speaks; keeps one's words from being returned to it.
+/// The sender of a message. Part of the MAC, which prevents reflection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Role {
     Initiator,
@@ -42,7 +40,7 @@ pub(crate) struct Setup {
 }
 
 impl Setup {
-    /// Of an answer to a request that offered this: whether what follows is encrypted.
+    /// Interprets the response to a request that made `offer`, and returns whether the connection is encrypted.
     pub(crate) fn encrypts(&self, offer: EncryptionOffer) -> Result<bool, ConnectError> {
         match self.kind {
             Kind::Accept => {}
@@ -59,7 +57,7 @@ impl Setup {
         Ok(encrypts)
     }
 
-    /// `None` when the private data is too long.
+    /// Returns `None` if the private data is too long.
     pub(crate) fn encode(&self, key: &ClusterKey, role: Role) -> Option<[u8; SETUP_BYTES]> {
         let mut bytes = [0; SETUP_BYTES];
         let length = self.private_data.len();
@@ -85,7 +83,7 @@ impl Setup {
         Some(bytes)
     }
 
-    /// What the end with that role said; `None` when it is malformed, or not from there.
+    /// Decodes a message from the end with `role`. Returns `None` if it is malformed or fails authentication.
     pub(crate) fn decode(bytes: &[u8; SETUP_BYTES], key: &ClusterKey, role: Role) -> Option<Self> {
         let signed = bytes.first_chunk::<SIGNED_BYTES>()?;
         if mac(key, role, signed) != blake3::Hash::from_bytes(*bytes.last_chunk()?) {
@@ -158,7 +156,7 @@ mod tests {
             prop_assert_eq!(Setup::decode(&bytes, &key, Role::Acceptor), None);
         }
 
-        /// Even someone with the session's key cannot make the decoder panic.
+        /// Even a peer with the session key cannot make the decoder panic.
         #[test]
         fn signed_nonsense_is_refused_or_harmless(mut body in prop::array::uniform32(any::<u8>()), kind in 0u8..6) {
             let key = ClusterKey::from_bytes([3; 32]);

@@ -1,11 +1,11 @@
-//! The backups of the metadata.
+//! Reports on metadata backups.
 
 use crate::units::{ByteSize, age};
 use serde_json::{Value, json};
 use tenfour_metadata_client::Metadata;
 use tenfour_metadata_client::api::{Backups, ClusterQuery, ClusterResponse};
 
-/// The backups that the cluster has. None are known while it is being upgraded from a version without them.
+/// Returns the cluster's backups, or none if the query fails, as during an upgrade from a version without backups.
 pub async fn fetch(metadata: &Metadata) -> Backups {
     match metadata.cluster_query(ClusterQuery::Backups).await {
         Ok(ClusterResponse::Backups(backups)) => backups,
@@ -13,7 +13,7 @@ pub async fn fetch(metadata: &Metadata) -> Backups {
     }
 }
 
-/// A line of `tenfour status`.
+/// Formats the backup line of `tenfour status`.
 pub fn to_text(backups: &Backups) -> String {
     match backups.newest() {
         None => "metadata backup: NONE yet".to_owned(),
@@ -25,7 +25,7 @@ pub fn to_text(backups: &Backups) -> String {
     }
 }
 
-/// The newest one, for programs.
+/// Returns the newest backup as JSON, or null if there is none.
 pub fn as_json(backups: &Backups) -> Value {
     json!(backups.newest().map(|newest| json!({
         "number": newest.number, "taken_ms": newest.taken_ms, "bytes": newest.bytes, "kept": backups.kept.len(),

@@ -1,4 +1,4 @@
-//! Disks that are out of service: which, where, and why.
+//! Reports disks that are out of service, with their location and the reason.
 
 use std::time::Duration;
 use tenfour_metadata_client::api::cluster::{ClusterStatus, OfflineDisk};
@@ -70,7 +70,7 @@ pub fn offline_disks(status: &ClusterStatus) -> Vec<String> {
     status.targets.iter().flat_map(of_node).collect()
 }
 
-/// Nodes of earlier versions do not say why.
+/// Describes one offline disk. Nodes of earlier versions report no reason.
 fn describe(node: NodeId, target: TargetId, reported: &[OfflineDisk]) -> String {
     let Some(OfflineDisk { folder: dir, is_late: is_opening, why: reason, .. }) =
         reported.iter().find(|disk| disk.target == target)

@@ -1,4 +1,4 @@
-//! Events that wait for their targets.
+//! Reports the backlog of undelivered events for each notification target.
 
 use futures::future::join_all;
 use serde_json::{Value, json};
@@ -7,7 +7,7 @@ use tenfour_metadata_client::Metadata;
 use tenfour_metadata_client::api::index::Backlog;
 use tenfour_metadata_client::api::{IndexQuery, IndexResponse};
 
-/// What waits for each target, in all groups that answer. Empty below the level that knows events.
+/// Returns each target's backlog, summed over the groups that respond. Empty at feature levels without events.
 pub async fn backlogs(metadata: &Metadata) -> BTreeMap<String, Backlog> {
     let query = IndexQuery::Events { target: String::new(), limit: 0 };
     let queries = metadata.index_groups().into_iter().map(|group| metadata.query(group, query.clone()));
@@ -26,7 +26,7 @@ pub async fn backlogs(metadata: &Metadata) -> BTreeMap<String, Backlog> {
     sums
 }
 
-/// A line for each target that has not taken everything.
+/// Formats a line for each target that has pending or dropped events, or a delivery error.
 pub fn to_text(backlogs: &BTreeMap<String, Backlog>) -> Vec<String> {
     let is_lagging =
         |backlog: &&Backlog| backlog.waiting > 0 || backlog.dropped > 0 || !backlog.error.is_empty();
@@ -40,7 +40,6 @@ pub fn to_text(backlogs: &BTreeMap<String, Backlog>) -> Vec<String> {
         .collect()
 }
 
-/// All of it, for programs.
 pub fn as_json(backlogs: &BTreeMap<String, Backlog>) -> Value {
     let one = |(target, backlog): (&String, &Backlog)| {
         let Backlog { waiting, dropped, error, .. } = backlog;

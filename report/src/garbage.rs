@@ -1,9 +1,9 @@
-//! What garbage collection has done.
+//! Reports garbage collection progress.
 
 use serde_json::json;
 use tenfour_metadata_client::api::cluster::{ClusterStatus, GcProgress};
 
-/// All nodes together.
+/// Sums the progress of all nodes. `rounds` is the minimum over the nodes.
 fn sum(status: &ClusterStatus) -> GcProgress {
     let mut all = GcProgress { rounds: u64::MAX, ..GcProgress::default() };
     for each in status.collect.values() {
@@ -19,7 +19,7 @@ fn sum(status: &ClusterStatus) -> GcProgress {
     GcProgress { rounds: if status.collect.is_empty() { 0 } else { all.rounds }, ..all }
 }
 
-/// A line of `tenfour status`, and one more when something is wrong.
+/// Formats the garbage line of `tenfour status`, plus a line for each problem.
 pub fn to_text(status: &ClusterStatus) -> String {
     let all = sum(status);
     let mib = |bytes: u64| bytes as f64 / (1 << 20) as f64;
@@ -44,7 +44,6 @@ pub fn to_text(status: &ClusterStatus) -> String {
     text
 }
 
-/// The same for programs.
 pub fn as_json(status: &ClusterStatus) -> serde_json::Value {
     let all = sum(status);
     json!({

@@ -1,4 +1,4 @@
-//! The gateways that the cluster knows, and when each was heard of.
+//! Reports the cluster's gateways, and the time since each one's last heartbeat.
 
 use crate::units::format_elapsed;
 use serde_json::{Value, json};
@@ -6,27 +6,26 @@ use std::time::Duration;
 use tenfour_metadata_client::api::cluster::ClusterStatus;
 use tenfour_types::{LeaseId, Scaled};
 
-/// A gateway shows every ten seconds that it lives.
+/// Time without a heartbeat after which a gateway counts as silent. Gateways send one every ten seconds.
 const SILENT_AFTER: Duration = Duration::from_secs(45);
 
-/// A gateway's lease: what holds garbage collection back for it.
+/// A gateway's lease, which holds back garbage collection on its behalf.
 pub struct GatewayLease<'a> {
-    /// The lease.
     pub id: LeaseId,
     /// The gateway's name.
     pub name: &'a str,
-    /// For how long the gateway has not been heard of, where that is known.
+    /// Time since the gateway's last heartbeat, if known.
     pub silent: Option<Duration>,
 }
 
 impl GatewayLease<'_> {
-    /// Whether it seems to be gone.
+    /// Returns whether the gateway appears to be down.
     pub fn is_silent(&self) -> bool {
         self.silent.is_some_and(|silent| silent > SILENT_AFTER.scaled())
     }
 }
 
-/// The leases of all gateways.
+/// Returns the leases of all gateways.
 pub fn leases(status: &ClusterStatus) -> impl Iterator<Item = GatewayLease<'_>> {
     status.gateways().map(|(id, name)| {
         let silent = status.holders_silent_ms.get(&id).copied().map(Duration::from_millis);
@@ -34,7 +33,7 @@ pub fn leases(status: &ClusterStatus) -> impl Iterator<Item = GatewayLease<'_>> 
     })
 }
 
-/// A line of `tenfour status` for each gateway that seems to be gone.
+/// Formats a line of `tenfour status` for each silent gateway.
 pub fn describe_silent(status: &ClusterStatus) -> Vec<String> {
     let silent_leases = leases(status).filter(GatewayLease::is_silent);
     silent_leases.map(|lease| {
@@ -47,7 +46,6 @@ pub fn describe_silent(status: &ClusterStatus) -> Vec<String> {
     .collect()
 }
 
-/// All of them, for programs.
 pub fn as_json(status: &ClusterStatus) -> Value {
     let lease =
         |(lease, gateway)| json!({ "gateway": gateway, "silent_ms": status.holders_silent_ms.get(&lease) });

@@ -1,4 +1,4 @@
-//! What the cluster map says of nodes, disks and placement groups: what is in service, and how much of it may be lost.
+//! Derives health from the cluster map: which nodes and disks are in service, and how many more may be lost.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -6,7 +6,7 @@ use tenfour_metadata_client::api::cluster::ClusterStatus;
 use tenfour_placement::{ClusterMap, NodeState, PlacementGroup, TargetState, node_tolerance, rebalance};
 use tenfour_types::{NodeId, TargetId};
 
-/// The map without the disks that their nodes do not serve now. It calls them lost only when that is certain.
+/// Returns the map with all currently unhealthy disks marked as lost. The real map marks a disk only once its loss is certain.
 pub fn effective_map(status: &ClusterStatus) -> ClusterMap {
     let mut map = ClusterMap::clone(&status.map);
     for disk in status.targets.values().flatten().filter(|disk| !disk.healthy) {
@@ -17,15 +17,14 @@ pub fn effective_map(status: &ClusterStatus) -> ClusterMap {
     map
 }
 
-/// The disks of a node that may have shards.
+/// Returns the node's disks that may hold shards.
 fn disks_with_shards(map: &ClusterMap, node: NodeId) -> impl Iterator<Item = TargetId> {
     let holds = |state| matches!(state, TargetState::Up | TargetState::Draining);
     let targets = map.targets.iter().filter(move |(_, target)| target.node == node && holds(target.state));
     targets.map(|(id, _)| *id)
 }
 
-/// The nodes that the map calls up, though nothing was heard of them within this time. A node that has just died is among them, and all are while the leader of the
-/// metadata is new. With `tells_disks` so is one that has told nothing of its disks: nodes of the first level never do.
+/// Returns the nodes that are up in the map but have sent no heartbeat for longer than `within`. This includes a node that has just died, and all nodes just after a metadata leader change. With `reports_disks`, it also includes nodes that have not reported their disks, which nodes of the first feature level never do.
 pub fn silent_nodes(status: &ClusterStatus, within: Duration, reports_disks: bool) -> BTreeSet<NodeId> {
     let is_recent = |id: &NodeId| {
         status.silent_ms.get(id).is_some_and(|silent| u128::from(*silent) <= within.as_millis())
@@ -44,7 +43,7 @@ pub fn is_unreadable(map: &ClusterMap) -> bool {
     !map.groups.is_empty() && map.tolerance().is_none()
 }
 
-/// How many nodes, whichever they are, may be lost once everything is where it belongs and every node is there.
+/// Returns how many arbitrary node failures the cluster will tolerate once rebalancing has finished and all nodes are up.
 pub fn planned_node_tolerance(map: &ClusterMap) -> Option<usize> {
     let groups = rebalance(&map.groups, map);
     let survives = |group: &PlacementGroup| {
@@ -53,7 +52,7 @@ pub fn planned_node_tolerance(map: &ClusterMap) -> Option<usize> {
     groups.iter().map(survives).min().flatten()
 }
 
-/// A node's state as an operator thinks of it.
+/// Returns a node's state as shown to operators.
 pub fn state_of(map: &ClusterMap, id: NodeId) -> &'static str {
     let targets = || map.targets.iter().filter(|(_, target)| target.node == id);
     let all = |state| {

@@ -1,8 +1,8 @@
-//! The level of what the cluster says and stores, and whether it is being upgraded.
+//! Reports the cluster's feature level, and whether an upgrade is in progress.
 
 use tenfour_metadata_client::api::LevelStatus;
 
-/// In a few words.
+/// Formats the level as a short phrase.
 pub fn to_text(status: &LevelStatus) -> String {
     match status.newest > status.level {
         true => format!("level {} of {}, being upgraded", status.level, status.newest),

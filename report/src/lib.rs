@@ -1,5 +1,4 @@
-//! What is known of a cluster, as values with their words: `tenfour status`, its check, the exporter and the gateway's console show the same.
-//! And what operators order of its nodes, with what speaks against it.
+//! Cluster status as data and text, shared by `tenfour status`, its check, the exporter and the gateway's console. Also implements operator actions on nodes, with their safety checks.
 
 pub mod backups;
 pub mod disks;
@@ -30,18 +29,18 @@ use tenfour_metadata_client::api::{ClusterQuery, ClusterResponse};
 use tenfour_metadata_client::{Metadata, MetadataError};
 use thiserror::Error;
 
-/// Why something is not known.
+/// An error while collecting a report.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum ReportError {
-    /// The metadata service does not answer, or refuses to.
+    /// The metadata service is unreachable, or rejected the request.
     #[error(transparent)]
     Metadata(#[from] MetadataError),
-    /// It answers something else.
+    /// The response has an unexpected type.
     #[error("unexpected response type from {0}")]
     Unexpected(String),
 }
 
-/// What the metadata service knows of all nodes, targets and gateways, with the disks [reconciled](disks::reconcile).
+/// Returns the metadata service's view of all nodes, targets and gateways, with the disks [reconciled](disks::reconcile).
 pub async fn cluster_status(metadata: &Metadata) -> Result<ClusterStatus, ReportError> {
     match metadata.cluster_query(ClusterQuery::Status).await? {
         ClusterResponse::Status(status) => Ok(disks::reconcile(status)),

@@ -1,4 +1,4 @@
-//! What has expired by the lifecycle rules of buckets, and how far that is looked for.
+//! Reports the progress of lifecycle scans, and how much they have removed.
 
 use futures::future::join_all;
 use serde_json::{Value, json};
@@ -8,17 +8,17 @@ use tenfour_metadata_client::api::index::LifecycleRound;
 use tenfour_metadata_client::api::{IndexQuery, IndexResponse};
 use tokio::time::timeout;
 
-/// A group without a leader does not answer: the rest is told all the same.
+/// Keeps a leaderless group, which does not respond, from blocking the report on the others.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The last round of each metadata group that has had one.
+/// The latest lifecycle round of each metadata group that has run one.
 #[derive(Default)]
 pub struct Lifecycle {
     rounds: Vec<LifecycleRound>,
 }
 
 impl Lifecycle {
-    /// Of the groups that answer soon. None know of any while the cluster is being upgraded from a version without rules.
+    /// Queries all groups, and skips those that fail or time out. Empty during an upgrade from a version without lifecycle rules.
     pub async fn fetch(metadata: &Metadata) -> Self {
         let queries = metadata.index_groups().into_iter().map(async |group| {
             let response = timeout(QUERY_TIMEOUT, metadata.query(group, IndexQuery::Lifecycle)).await;
@@ -30,12 +30,12 @@ impl Lifecycle {
         Self { rounds: join_all(queries).await.into_iter().flatten().collect() }
     }
 
-    /// When the last round began, milliseconds since 1970.
+    /// Returns the start of the latest round, in milliseconds since the Unix epoch.
     pub fn midnight_ms(&self) -> Option<u64> {
         self.rounds.iter().map(|round| round.midnight_ms).max()
     }
 
-    /// Groups that have finished it.
+    /// Returns the number of groups that have finished the latest round.
     pub fn groups_done(&self) -> usize {
         let last = self.midnight_ms();
         self.rounds.iter().filter(|round| round.is_done && Some(round.midnight_ms) == last).count()
@@ -46,7 +46,7 @@ impl Lifecycle {
         self.rounds.iter().filter(|round| Some(round.midnight_ms) == last).map(field).sum()
     }
 
-    /// A line of `tenfour status`, once there was a round. `date` writes milliseconds since 1970.
+    /// Formats the lifecycle line of `tenfour status`, or returns `None` before the first round. `date` formats milliseconds since the Unix epoch.
     pub fn to_text(&self, date: impl Fn(u64) -> String) -> Option<String> {
         let midnight = date(self.midnight_ms()?);
         let (done, all) = (self.groups_done(), self.rounds.len());
@@ -58,7 +58,6 @@ impl Lifecycle {
         ))
     }
 
-    /// The same for programs.
     pub fn as_json(&self) -> Value {
         json!(self.midnight_ms().map(|midnight_ms| json!({
             "midnight_ms": midnight_ms, "groups": self.rounds.len(), "groups_done": self.groups_done(),

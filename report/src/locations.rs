@@ -1,16 +1,16 @@
-//! Which replicas have each group of the metadata, and the group that moves.
+//! Reports which replicas host each metadata group, and any group move in progress.
 
 use crate::ReportError;
 use serde_json::{Value, json};
 use tenfour_metadata_client::Metadata;
 use tenfour_metadata_client::api::cluster::{GroupMove, Locations};
 
-/// Where the groups are; `None`: every replica has all.
+/// Returns the groups' locations, or `None` if every replica hosts all groups.
 pub async fn fetch(metadata: &Metadata) -> Result<Option<Locations>, ReportError> {
     Ok(metadata.locations().await?)
 }
 
-/// A line of `tenfour status` while a group moves.
+/// Formats a line of `tenfour status` while a group is moving.
 pub fn to_text(locations: Option<&Locations>) -> Option<String> {
     let GroupMove { group, from, to, is_cancelled } = locations?.current.as_ref()?;
     Some(if *is_cancelled {
@@ -20,7 +20,6 @@ pub fn to_text(locations: Option<&Locations>) -> Option<String> {
     })
 }
 
-/// For programs.
 pub fn as_json(locations: Option<&Locations>) -> Value {
     let current = locations.and_then(|locations| locations.current.as_ref());
     current.map_or(Value::Null, |current| {

@@ -1,25 +1,24 @@
-//! The groups of the metadata service: who leads each, and how many of its replicas are there.
+//! Reports each metadata group's leader and the health of its voters.
 
 use serde_json::{Value, json};
 use tenfour_metadata_client::{GroupStatus, MetadataStatus};
 use tenfour_types::MetaGroupId;
 
-/// One group, as its leader sees it, or as somebody does when it has none.
+/// A group's status as seen by its leader, or by another replica if it has no leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MetadataGroup {
-    /// Which one.
     pub group: MetaGroupId,
-    /// The number of the replica that leads it.
+    /// The leader's replica number.
     pub leader: Option<u64>,
     /// The leader's term.
     pub term: u64,
-    /// The last entry of the log that is applied.
+    /// Index of the last applied log entry.
     pub applied: u64,
-    /// Replicas that vote.
+    /// Number of voting replicas.
     pub voters: usize,
-    /// Of these, those that answer and have all of the log.
+    /// Number of voters that are reachable and up to date.
     pub voters_current: usize,
-    /// Of these, those that answer and have not.
+    /// Number of voters that are reachable but still catching up.
     pub voters_behind: usize,
 }
 
@@ -37,17 +36,17 @@ impl MetadataGroup {
         }
     }
 
-    /// How many more of its replicas may be lost.
+    /// Returns how many more replicas may fail without loss of quorum.
     pub fn tolerated_failures(&self) -> usize {
         self.voters_current.saturating_sub(self.voters / 2 + 1)
     }
 
-    /// The name of its leader's process.
+    /// Returns the leader's process name, or `NONE`.
     pub fn leader_text(&self) -> String {
         self.leader.map_or("NONE".to_owned(), |leader| format!("meta-{leader}"))
     }
 
-    /// How many of its voters are there.
+    /// Formats the number of up-to-date voters, such as `2 of 3, 1 catching up`.
     pub fn voters_text(&self) -> String {
         let behind = match self.voters_behind {
             0 => String::new(),
@@ -56,19 +55,17 @@ impl MetadataGroup {
         format!("{} of {}{behind}", self.voters_current, self.voters)
     }
 
-    /// For programs.
     pub fn as_json(&self) -> Value {
         json!({
             "group": self.group.to_string(), "leader": self.leader_text(), "term": self.term, "applied": self.applied,
             "voters": self.voters_text(), "may_lose": self.tolerated_failures(),
-            // What the words above say, for programs.
+            // Numeric equivalents of the text fields above.
             "group_id": self.group.0, "leader_id": self.leader, "voters_total": self.voters, "voters_there": self.voters_current,
             "voters_behind": self.voters_behind,
         })
     }
 }
 
-/// All groups.
 pub fn groups(status: &MetadataStatus) -> impl Iterator<Item = MetadataGroup> {
     status.groups().map(|group| MetadataGroup::new(status, group))
 }

@@ -24,11 +24,11 @@ const HEARTBEAT_POLL: Duration = Duration::from_millis(NODE_HEARTBEAT_MS / 2);
 pub struct Budget {
     /// How long before the start of the collection a heartbeat may have arrived and still count.
     pub heartbeat_age: Duration,
-    /// The wait for such a heartbeat from every node, and for a response from every metadata group.
+    /// How long to wait for such a heartbeat from every node, and for a response from every metadata group.
     pub responses: Duration,
-    /// The scan of stripes with misplaced shards, which the tolerance depends on.
+    /// Limit for scanning the stripes with misplaced shards, which the tolerance depends on.
     pub misplaced_stripes: Duration,
-    /// The scan of all stripes while placement groups are degraded, which only the number of degraded stripes depends on.
+    /// Limit for scanning all stripes while placement groups are degraded. Affects only the count of degraded stripes.
     pub all_stripes: Duration,
 }
 
@@ -63,9 +63,9 @@ impl Budget {
 /// The state of a cluster at one moment. [`Verdict`](crate::verdict::Verdict) rates it.
 #[derive(Clone, Debug)]
 pub struct Health {
-    /// What group 0 knows of nodes, disks and gateways.
+    /// Group 0's view of nodes, disks and gateways.
     pub status: ClusterStatus,
-    /// Nodes that the map calls up, but that sent no heartbeat in time.
+    /// Nodes that are up in the map, but sent no heartbeat in time.
     pub silent_nodes: BTreeSet<NodeId>,
     /// The map without those nodes, and without the disks that are out of service.
     pub effective_map: ClusterMap,
@@ -108,7 +108,7 @@ impl Health {
         Ok(health.with_stripes(stripes))
     }
 
-    /// The health of a cluster whose stripes are all where their placement groups say.
+    /// Returns the health of a cluster, assuming that no shard is misplaced.
     pub fn new(status: ClusterStatus, silent_nodes: BTreeSet<NodeId>, metadata: MetadataStatus) -> Self {
         let mut effective = effective_map(&status);
         let silent = effective.nodes.iter_mut().filter(|(id, _)| silent_nodes.contains(id));
@@ -132,7 +132,7 @@ impl Health {
         Self { stripes, tolerance, ..self }
     }
 
-    /// Whether a node that the map calls up has been silent for too long.
+    /// Whether a node that is up in the map has been silent for too long.
     pub fn is_suspected(&self, node: NodeId) -> bool {
         self.silent_nodes.contains(&node) || self.status.suspected.contains(&node)
     }

@@ -1,7 +1,6 @@
-//! What operators order of nodes: `tenfour admin node` and the gateway's console give the same orders.
+//! Operator actions on nodes, shared by `tenfour admin node` and the console.
 //!
-//! Each changes the map once and says what follows from it; the cluster does the rest by itself. What would lose redundancy, space or objects is
-//! refused with the reason, and done only when it is asked for by name.
+//! Each action changes the map and returns a description of what follows; the cluster does the rest. An action that would lose redundancy, space or objects is rejected with the reason, unless the operator passes an explicit override.
 
 use crate::ReportError;
 use crate::health::{is_unreadable, planned_node_tolerance};
@@ -15,20 +14,20 @@ use tenfour_types::limits::TOTAL_SHARDS;
 use tenfour_types::{NodeId, TargetId};
 use thiserror::Error;
 
-/// What may be filled of the space that is left, percent.
+/// Maximum percentage of the remaining capacity that an action may fill.
 const FILL_PERCENT_MAX: u64 = 90;
 
-/// By what name an order is given that costs something.
+/// The flag that an operator must pass to confirm a risky action.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Override {
-    /// Redundancy or space, or the copies of a node that is gone.
+    /// Accepts reduced redundancy or space, or the loss of a dead node's copies.
     Force,
-    /// Objects.
+    /// Accepts the loss of objects.
     AcceptLoss,
 }
 
 impl Override {
-    /// The field that says so to the gateway.
+    /// Returns the name of the corresponding field in the gateway's API.
     pub fn field(self) -> &'static str {
         match self {
             Self::Force => "force",
@@ -36,7 +35,7 @@ impl Override {
         }
     }
 
-    /// What the command's user is told.
+    /// Returns the hint appended to command-line error messages.
     fn advice(self) -> &'static str {
         match self {
             Self::Force => ", or pass --force",
@@ -45,32 +44,27 @@ impl Override {
     }
 }
 
-/// Why an order was not followed. Nothing happened.
+/// Why a node action was not performed.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum NodeActionError {
-    /// It costs something.
+    /// The action is risky and needs confirmation.
     #[error("{reason}{}", flag.advice())]
     NeedsOverride {
-        /// What, and what to do instead.
+        /// The risk, and what to do instead.
         reason: String,
-        /// By what it is done all the same.
+        /// The flag that confirms it.
         flag: Override,
     },
-    /// It can be done later.
+    /// The action is not possible yet.
     #[error("{reason}: {retry_hint}, or pass --wait")]
-    NotYet {
-        /// What is in the way.
-        reason: String,
-        /// When to try again.
-        retry_hint: &'static str,
-    },
-    /// It cannot be done.
+    NotYet { reason: String, retry_hint: &'static str },
+    /// The action is not possible in the cluster's current state.
     #[error("{0}")]
     Impossible(String),
-    /// The metadata service refuses.
+    /// The metadata service rejected the command.
     #[error("rejected: {0}")]
     Rejected(#[from] ClusterRejection),
-    /// The cluster cannot be asked.
+    /// A request to the cluster failed.
     #[error(transparent)]
     Unknown(#[from] ReportError),
 }
@@ -86,7 +80,7 @@ async fn change(metadata: &Metadata, command: ClusterCommand) -> Result<(), Node
     Ok(())
 }
 
-/// Lets nodes in that wait, or ends their drain.
+/// Admits waiting nodes, or cancels their drain.
 pub async fn add(metadata: &Metadata, nodes: Vec<NodeId>) -> Result<String, NodeActionError> {
     let listed = describe_nodes(&nodes);
     change(metadata, ClusterCommand::AdmitNodes { nodes }).await?;
@@ -98,7 +92,7 @@ pub async fn add(metadata: &Metadata, nodes: Vec<NodeId>) -> Result<String, Node
     ))
 }
 
-/// Empties a node, which serves what it holds until that is elsewhere.
+/// Starts draining a node, which keeps serving its shards until they have moved.
 pub async fn drain(metadata: &Metadata, node: NodeId, force: bool) -> Result<String, NodeActionError> {
     let number = node.0;
     let needs_override = |reason: String| NodeActionError::NeedsOverride { reason, flag: Override::Force };
@@ -132,7 +126,7 @@ pub async fn drain(metadata: &Metadata, node: NodeId, force: bool) -> Result<Str
     ))
 }
 
-/// Puts a node that waits in the place of another.
+/// Replaces `old` with `new`, a node that is waiting for admission.
 pub async fn replace(metadata: &Metadata, old: NodeId, new: NodeId) -> Result<String, NodeActionError> {
     let map = metadata.refresh_map().await?;
     node_state(&map, old)?;
@@ -156,13 +150,13 @@ pub async fn replace(metadata: &Metadata, old: NodeId, new: NodeId) -> Result<St
     Ok(format!("node {} is replacing node {}: {share} slots, about {}", new.0, old.0, ByteSize(bytes)))
 }
 
-/// Lets a node that was taken out, and whose disks are sound, serve again.
+/// Returns a node that was taken out, and whose disks are intact, to service.
 pub async fn return_to_service(metadata: &Metadata, node: NodeId) -> Result<String, NodeActionError> {
     change(metadata, ClusterCommand::SetNodeState { node, state: NodeState::Up }).await?;
     Ok(format!("node {} is returned to service: start it", node.0))
 }
 
-/// Has rebuilt elsewhere what a node held that is gone with its disks.
+/// Declares a node and its disks lost, so that its shards are rebuilt elsewhere.
 pub async fn declare_lost(
     metadata: &Metadata,
     node: NodeId,
@@ -181,7 +175,7 @@ pub async fn declare_lost(
         );
         return Err(NodeActionError::NeedsOverride { reason, flag: Override::AcceptLoss });
     }
-    // Out first: else the slots of one disk could go to another of the same node.
+    // Mark the node out first, or the slots of one disk could move to another disk of the same node.
     change(metadata, ClusterCommand::SetNodeState { node, state: NodeState::Out }).await?;
     for target in targets_of(&map, node) {
         change(metadata, ClusterCommand::PoisonTarget { target }).await?;
@@ -189,7 +183,7 @@ pub async fn declare_lost(
     Ok(format!("node {number} is declared lost: its shards are being rebuilt on the other nodes"))
 }
 
-/// Closes a node that no placement group needs, so that no new object can have a shard there; its targets.
+/// Closes a node that no placement group uses, so that no new object can have a shard on it. Returns its targets.
 pub async fn close(metadata: &Metadata, node: NodeId) -> Result<Vec<TargetId>, NodeActionError> {
     let number = node.0;
     let map = metadata.refresh_map().await?;
@@ -217,7 +211,7 @@ pub async fn close(metadata: &Metadata, node: NodeId) -> Result<Vec<TargetId>, N
     Ok(targets)
 }
 
-/// Whether none of these targets holds a shard for another one, whose node may be away for a moment; an error that says how many do.
+/// Fails if these targets hold misplaced shards, for example as substitutes for a node that is briefly down.
 pub async fn ensure_no_misplaced_shards(
     metadata: &Metadata,
     node: NodeId,
@@ -235,26 +229,26 @@ pub async fn ensure_no_misplaced_shards(
     }
 }
 
-/// Takes a node out for ever that was closed, and of which nothing is needed.
+/// Permanently removes a closed node that holds no needed data.
 pub async fn remove_closed(metadata: &Metadata, node: NodeId) -> Result<String, NodeActionError> {
     change(metadata, ClusterCommand::RemoveNode { node }).await?;
     Ok(format!("node {} is removed: it holds no data that is still needed", node.0))
 }
 
-/// All of that, if it can be done at once.
+/// Closes and removes a node, if that is possible without waiting.
 pub async fn remove(metadata: &Metadata, node: NodeId) -> Result<String, NodeActionError> {
     let targets = close(metadata, node).await?;
     ensure_no_misplaced_shards(metadata, node, &targets).await?;
     remove_closed(metadata, node).await
 }
 
-/// Whether the slots of a node move elsewhere. They do not while it is merely down: it is expected back.
+/// Whether a node's slots are moving elsewhere. False while it is only down, since it is expected back.
 pub fn is_leaving(map: &ClusterMap, node: NodeId) -> bool {
     map.nodes.get(&node).is_none_or(|node| node.state == NodeState::Out)
         || map.targets.values().all(|target| target.node != node || target.state != TargetState::Up)
 }
 
-/// The state of a node; an error when there is none.
+/// Returns a node's state, or an error if the node is unknown.
 pub fn node_state(map: &ClusterMap, node: NodeId) -> Result<NodeState, NodeActionError> {
     let known = map.nodes.get(&node).map(|node| node.state);
     known.ok_or_else(|| {
@@ -265,17 +259,16 @@ pub fn node_state(map: &ClusterMap, node: NodeId) -> Result<NodeState, NodeActio
     })
 }
 
-/// The targets of a node.
 pub fn targets_of(map: &ClusterMap, node: NodeId) -> Vec<TargetId> {
     map.targets.iter().filter(|(_, target)| target.node == node).map(|(id, _)| *id).collect()
 }
 
-/// Slots that have yet to begin to move.
+/// Returns the number of slots that have not started moving yet.
 pub fn pending_slots(map: &ClusterMap) -> usize {
     next_moves(map, 0).remaining
 }
 
-/// `node 3`, or `nodes 3, 4`.
+/// Formats node numbers as `node 3` or `nodes 3, 4`.
 pub fn describe_nodes(nodes: &[NodeId]) -> String {
     let numbers: Vec<String> = nodes.iter().map(|node| node.0.to_string()).collect();
     format!("{} {}", if nodes.len() == 1 { "node" } else { "nodes" }, numbers.join(", "))
@@ -285,7 +278,7 @@ fn slots(map: &ClusterMap) -> usize {
     map.groups.len() * TOTAL_SHARDS
 }
 
-/// What the targets that may have slots can hold, spread over their nodes; their weights are GiB.
+/// Returns the usable capacity of the targets that accept shards, taking their weights as GiB.
 fn capacity(map: &ClusterMap) -> u64 {
     let mut nodes: BTreeMap<NodeId, u64> = BTreeMap::new();
     for (_, target) in map.targets.iter().filter(|(id, _)| map.accepts_shards(**id)) {

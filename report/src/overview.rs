@@ -1,4 +1,4 @@
-//! All that `tenfour status` and the console's first page show of a cluster.
+//! The cluster overview shown by `tenfour status` and the console's first page.
 
 use crate::disks::offline_disks;
 use crate::health::state_of;
@@ -17,7 +17,7 @@ use tenfour_metadata_client::api::{Backups, LevelStatus};
 use tenfour_placement::{Node, Target, TargetState};
 use tenfour_types::{NodeId, TargetId};
 
-/// How closely the stripes are looked at.
+/// How thoroughly the stripes are scanned.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ScanDepth {
     /// With [`Budget::thorough`].
@@ -26,26 +26,25 @@ pub enum ScanDepth {
     Quick,
 }
 
-/// What is known of a cluster.
+/// A snapshot of a cluster's status.
 pub struct Overview {
     /// Nodes, disks, stripes and metadata replicas.
     pub health: Health,
-    /// What its processes understand.
+    /// The feature levels of the cluster and its processes.
     pub level: LevelStatus,
-    /// The backups of the metadata.
     pub backups: Backups,
-    /// What has expired.
+    /// Progress of lifecycle expiration.
     pub lifecycle: Lifecycle,
-    /// What moves while the cluster grows or shrinks.
+    /// Progress of rebalancing.
     pub remaining_moves: RemainingMoves,
-    /// Which metadata group is being split.
+    /// The metadata group split in progress, if any.
     pub splits: Splits,
-    /// Which replicas have each metadata group; `None`: every replica has all.
+    /// Which replicas host each metadata group. `None` means that every replica hosts all.
     pub locations: Option<Locations>,
 }
 
 impl Overview {
-    /// Asks the cluster.
+    /// Queries the cluster.
     pub fn collect(metadata: &Metadata, depth: ScanDepth) -> BoxFuture<'_, Result<Self, ReportError>> {
         Box::pin(async move {
             let budget = if depth == ScanDepth::Thorough { Budget::thorough() } else { Budget::polling() };
@@ -62,7 +61,7 @@ impl Overview {
             let remaining_moves = if depth == ScanDepth::Thorough && health.unavailable_groups.is_empty() {
                 RemainingMoves::fetch(metadata, &status.map).await?
             } else {
-                // Also what is dead and not yet removed: it is told as "about".
+                // Includes garbage that is not collected yet, which is acceptable for an estimate.
                 let stored = status.targets.values().flatten().map(|target| target.used_bytes).sum();
                 RemainingMoves::estimated(metadata, &status.map, stored).await?
             };
@@ -70,7 +69,7 @@ impl Overview {
         })
     }
 
-    /// For programs.
+    /// Returns the machine-readable form.
     pub fn as_json(&self) -> Value {
         let Health { status, effective_map, stripes, tolerance, .. } = &self.health;
         let map = &status.map;
@@ -124,7 +123,7 @@ impl Overview {
         })
     }
 
-    /// What its node has told of it is missing until it is heard.
+    /// Fields reported by the node are null until its first heartbeat.
     fn target(&self, id: TargetId, target: &Target) -> Value {
         let reported = self
             .health

@@ -1,4 +1,4 @@
-//! How far growth, drains and replacements of nodes are.
+//! Progress of rebalancing after nodes are added, drained or replaced.
 
 use crate::ReportError;
 use crate::stripes::stored_bytes;
@@ -12,26 +12,26 @@ use tenfour_placement::{ClusterMap, TargetState, next_moves};
 use tenfour_types::NodeId;
 use tenfour_types::limits::TOTAL_SHARDS;
 
-/// What is left to move, and how long that takes.
+/// The slots still to move, and the estimated time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RemainingMoves {
-    /// Slots that are not whole: their shards are on their way.
+    /// Slots whose shards are being moved.
     pub moving: usize,
-    /// Slots that have yet to begin.
+    /// Slots that have not started moving.
     pub waiting: usize,
-    /// Bytes of both, as the average slot has them: at most so many are left.
+    /// Upper estimate of the bytes left to move, based on the average slot size.
     pub bytes: u64,
-    /// The operator's pace and the measured rate.
+    /// The configured rate limit and the measured rate.
     pub rebalancing: Rebalancing,
 }
 
 impl RemainingMoves {
-    /// Asks the cluster; the stripes are counted only when something is left.
+    /// Queries the cluster. Scans the stripes only if there are slots to move.
     pub async fn fetch(metadata: &Metadata, map: &ClusterMap) -> Result<Self, ReportError> {
         Self::build(metadata, map, None).await
     }
 
-    /// The same, where so many bytes are stored: nothing is counted.
+    /// Like `fetch`, but uses `stored` as the total bytes instead of scanning.
     pub async fn estimated(metadata: &Metadata, map: &ClusterMap, stored: u64) -> Result<Self, ReportError> {
         Self::build(metadata, map, Some(stored)).await
     }
@@ -51,12 +51,12 @@ impl RemainingMoves {
         Ok(Self { moving, waiting, bytes, rebalancing })
     }
 
-    /// How long it takes at the rate of the last minute; `None` when that is not known.
+    /// Estimates the remaining time from the last minute's rate, if that is known.
     fn seconds(&self) -> Option<u64> {
         self.bytes.checked_div(self.rebalancing.bytes_per_second?)
     }
 
-    /// One line.
+    /// Returns the line for `tenfour status`.
     pub fn to_text(&self) -> String {
         if self.moving + self.waiting == 0 {
             return "rebalancing: nothing to move".to_owned();
@@ -80,7 +80,7 @@ impl RemainingMoves {
         )
     }
 
-    /// For programs.
+    /// Returns the machine-readable form.
     pub fn as_json(&self) -> serde_json::Value {
         json!({
             "slots_moving": self.moving, "slots_waiting": self.waiting, "bytes_left": self.bytes,
@@ -89,7 +89,7 @@ impl RemainingMoves {
     }
 }
 
-/// The operator's pace and the measured rate: unknown until the whole cluster has the level that has them.
+/// Returns the configured rate limit and the measured rate, or defaults if the cluster's level does not support them.
 pub async fn fetch_rates(metadata: &Metadata) -> Result<Rebalancing, ReportError> {
     match metadata.cluster_query(ClusterQuery::Rebalancing).await {
         Ok(ClusterResponse::Rebalancing(rebalancing)) => Ok(rebalancing),
@@ -98,13 +98,13 @@ pub async fn fetch_rates(metadata: &Metadata) -> Result<Rebalancing, ReportError
     }
 }
 
-/// Nodes that have targets which were not let in yet.
+/// Returns the nodes with targets that are waiting for admission.
 pub fn pending_nodes(map: &ClusterMap) -> Vec<NodeId> {
     let held = map.targets.values().filter(|target| target.state == TargetState::Held);
     held.map(|target| target.node).collect::<BTreeSet<_>>().into_iter().collect()
 }
 
-/// Reminds an operator of nodes that wait to be let in.
+/// Returns a reminder about nodes that are waiting for admission, if any.
 pub fn describe_pending_nodes(map: &ClusterMap) -> Option<String> {
     let nodes: Vec<String> = pending_nodes(map).iter().map(|node| node.0.to_string()).collect();
     let nodes = Some(nodes.join(" ")).filter(|nodes| !nodes.is_empty())?;

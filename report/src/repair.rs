@@ -1,9 +1,9 @@
-//! How far repair is.
+//! Progress of repair.
 
 use serde_json::{Value, json};
 use tenfour_metadata_client::api::cluster::{ClusterStatus, RepairProgress};
 
-/// All nodes' repair together.
+/// Sums the repair progress of all nodes.
 pub fn sum(status: &ClusterStatus) -> RepairProgress {
     let mut all = RepairProgress::default();
     for each in status.repair.values() {
@@ -16,8 +16,7 @@ pub fn sum(status: &ClusterStatus) -> RepairProgress {
     all
 }
 
-/// How long repair still takes, seconds: as long as the slowest node does, by the pace of those that rebuild now. `None`: none does yet, or none
-/// has rebuilt a shard whose size would say how much is left.
+/// Estimates the remaining repair time as that of the slowest node, at current rates. `None` if no node is rebuilding, or if no shard has been rebuilt yet from which to estimate the size.
 pub fn seconds_left(status: &ClusterStatus) -> Option<u64> {
     let all = sum(status);
     if all.shards_left == 0 {
@@ -27,14 +26,14 @@ pub fn seconds_left(status: &ClusterStatus) -> Option<u64> {
     let active = status.repair.values().filter(|each| each.shards_left > 0 && each.bytes_per_second > 0);
     let average_rate = all.bytes_per_second.checked_div(active.count() as u64)?;
     let seconds = |each: &RepairProgress| {
-        // One that is between two rounds will do as the others do.
+        // Assume the average rate for a node that is between rounds.
         let rate = if each.bytes_per_second > 0 { each.bytes_per_second } else { average_rate };
         each.shards_left.saturating_mul(shard_bytes).checked_div(rate)
     };
     status.repair.values().filter(|each| each.shards_left > 0).filter_map(seconds).max()
 }
 
-/// A line of `tenfour status`.
+/// Returns the line for `tenfour status`.
 pub fn to_text(status: &ClusterStatus) -> String {
     let all = sum(status);
     let nodes = status.repair.values().filter(|each| each.shards_left > 0).count();
@@ -50,7 +49,7 @@ pub fn to_text(status: &ClusterStatus) -> String {
     )
 }
 
-/// The same for programs.
+/// Returns the machine-readable form.
 pub fn as_json(all: &RepairProgress) -> Value {
     json!({
         "shards_left": all.shards_left, "shards_rebuilt": all.shards_rebuilt, "bytes_rebuilt": all.bytes_rebuilt,

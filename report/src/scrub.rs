@@ -1,9 +1,9 @@
-//! How far scrubbing is, and what it found.
+//! Progress and findings of scrub.
 
 use serde_json::{Value, json};
 use tenfour_metadata_client::api::cluster::{ClusterStatus, ScrubProgress};
 
-/// All nodes' scrubbing together.
+/// Combines the scrub progress of all nodes.
 pub fn sum(status: &ClusterStatus) -> ScrubProgress {
     let (fulfilled, ended_seconds_ago) = (u64::MAX, Some(0));
     let mut all = ScrubProgress { fulfilled, ended_seconds_ago, ..ScrubProgress::default() };
@@ -28,7 +28,7 @@ pub fn bad_shards(all: &ScrubProgress) -> u64 {
     all.damaged + all.unreadable + all.missing
 }
 
-/// The line of `tenfour status`.
+/// Returns the line for `tenfour status`.
 pub fn to_text(all: &ScrubProgress) -> String {
     let now = match all.running {
         0 => "resting".to_owned(),
@@ -57,7 +57,7 @@ fn format_age(seconds: u64) -> String {
     }
 }
 
-/// The same for programs.
+/// Returns the machine-readable form.
 pub fn as_json(all: &ScrubProgress) -> Value {
     json!({
         "disks_reading": all.running, "bytes_read": all.bytes_read, "bytes_to_read": all.bytes_to_read,

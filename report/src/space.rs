@@ -1,7 +1,6 @@
-//! The space on the nodes' disks, and how much of it can be used.
+//! Disk space usage, and how much of the free space is usable.
 //!
-//! Metadata is told by every node how full its targets are. A stripe has shards on as many nodes as there are, so what is free on a few large disks
-//! while the others are full is no room: what can be stored is what can be spread.
+//! Every node reports its targets' usage to the metadata service. A stripe is spread over many nodes, so free space on a few large disks is unusable once the others are full.
 
 use crate::units::ByteSize;
 use serde_json::{Value, json};
@@ -11,32 +10,32 @@ use tenfour_types::limits::{DATA_SHARDS, TOTAL_SHARDS};
 use tenfour_types::shard_service::TargetStatus;
 use tenfour_types::{NodeId, TargetId};
 
-/// A record that does not fit a segment's end goes to the next one: so much of a disk stays empty, one part of so many.
+/// One part in this many of a disk is assumed to stay empty, because a record that does not fit at the end of a segment goes into the next.
 const UNUSABLE_DIVISOR: u64 = 64;
 
-/// Some targets together, without those that their node has out of service.
+/// Combined usage of a set of targets, excluding those that are out of service.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct SpaceUsage<'a> {
-    /// Bytes that shards take.
+    /// Bytes used by shards.
     pub used_bytes: u64,
-    /// Bytes that they may take in all.
+    /// Total bytes available for shards.
     pub capacity_bytes: u64,
-    /// The target with the least room for its size, and its node.
+    /// The target with the highest fill ratio, and its node.
     pub fullest: Option<(NodeId, &'a TargetStatus)>,
 }
 
 impl<'a> SpaceUsage<'a> {
-    /// All that are given shards: not those that are being emptied, were taken out, or are not let in yet.
+    /// Covers the targets that accept shards: not those that are draining, out or waiting for admission.
     pub fn for_cluster(status: &'a ClusterStatus) -> Self {
         Self::sum(status, |node, target| accepts_shards(&status.map, node, target))
     }
 
-    /// Those of a node.
+    /// Covers the targets of one node.
     pub fn for_node(status: &'a ClusterStatus, node: NodeId) -> Self {
         Self::sum(status, |reported, _| reported == node)
     }
 
-    /// By what the nodes have told last.
+    /// Sums the nodes' latest reports.
     fn sum(status: &'a ClusterStatus, include: impl Fn(NodeId, TargetId) -> bool) -> Self {
         let reported = status.targets.iter();
         let targets = reported.flat_map(|(node, targets)| targets.iter().map(|target| (*node, target)));
@@ -52,7 +51,7 @@ impl<'a> SpaceUsage<'a> {
         all
     }
 
-    /// How full, from 0 to 100; `None` when no target is in service.
+    /// Returns the percentage used, or `None` if no target is in service.
     pub fn used_percent(&self) -> Option<f64> {
         self.fullest.map(|_| used_share(self.used_bytes, self.capacity_bytes) * 100.0)
     }
@@ -66,13 +65,13 @@ fn accepts_shards(map: &ClusterMap, node: NodeId, target: TargetId) -> bool {
 /// Bytes of objects that can still be stored.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ObjectSpace {
-    /// Until PUTs are refused.
+    /// Bytes until PUTs are rejected.
     pub all: u64,
-    /// Of these, what survives the loss of as many nodes as it can where no disk is full.
+    /// The part of `all` that can be stored with the same node tolerance as when no disk is full.
     pub at_full_width: u64,
 }
 
-/// What can still be stored, by what each disk has free.
+/// Estimates how many object bytes can still be stored, from each disk's free space.
 pub fn object_bytes_left(status: &ClusterStatus) -> ObjectSpace {
     let of_node = |(node, targets): (&NodeId, &Vec<TargetStatus>)| {
         let writable = targets
@@ -86,13 +85,13 @@ pub fn object_bytes_left(status: &ClusterStatus) -> ObjectSpace {
     ObjectSpace { all: objects(space.shard_bytes), at_full_width: objects(space.widest_bytes) }
 }
 
-/// What a target has free, without what the ends of its segments are too short for.
+/// Returns a target's free bytes, minus the allowance for unused segment ends.
 fn free(target: &TargetStatus) -> u64 {
     let unusable = target.capacity_bytes / UNUSABLE_DIVISOR;
     target.capacity_bytes.saturating_sub(target.used_bytes).saturating_sub(unusable)
 }
 
-/// How full a target is, from 0 to 1: one without room is full.
+/// Returns a target's fill ratio, from 0 to 1. A target with zero capacity counts as full.
 fn fill_ratio(target: &TargetStatus) -> f64 {
     used_share(target.used_bytes, target.capacity_bytes)
 }
@@ -101,7 +100,7 @@ fn used_share(used: u64, capacity: u64) -> f64 {
     if capacity == 0 { 1.0 } else { used as f64 / capacity as f64 }
 }
 
-/// A line of `tenfour status`.
+/// Returns the line for `tenfour status`.
 pub fn to_text(status: &ClusterStatus) -> String {
     let space = SpaceUsage::for_cluster(status);
     let (Some(percent), Some((node, target))) = (space.used_percent(), space.fullest) else {
@@ -123,7 +122,7 @@ pub fn to_text(status: &ClusterStatus) -> String {
     )
 }
 
-/// The same for programs.
+/// Returns the machine-readable form.
 pub fn as_json(status: &ClusterStatus) -> Value {
     let (space, left) = (SpaceUsage::for_cluster(status), object_bytes_left(status));
     json!({

@@ -1,4 +1,4 @@
-//! How the metadata is divided into groups, and the one that is being split.
+//! Reports the sizes of the metadata groups, and the split in progress.
 
 use crate::ReportError;
 use serde_json::{Value, json};
@@ -9,7 +9,7 @@ use tenfour_metadata_client::api::{ClusterQuery, ClusterResponse, IndexQuery, In
 use tenfour_metadata_client::{Metadata, MetadataError};
 use tenfour_types::{BucketId, MetaGroupId};
 
-/// Which group is split, and when one is: none until the whole cluster has the level that can.
+/// Returns the split in progress and the split threshold, or defaults if the cluster's level does not support splits.
 pub async fn fetch(metadata: &Metadata) -> Result<Splits, ReportError> {
     match metadata.cluster_query(ClusterQuery::Splits).await {
         Ok(ClusterResponse::Splits(splits)) => Ok(splits),
@@ -18,7 +18,7 @@ pub async fn fetch(metadata: &Metadata) -> Result<Splits, ReportError> {
     }
 }
 
-/// A line of `tenfour status` while one is split.
+/// Returns the line for `tenfour status`, if a split is in progress.
 pub fn to_text(splits: &Splits) -> Option<String> {
     let Split { parent, child, phase, copied } = splits.current.as_ref()?;
     let progress = match phase {
@@ -31,7 +31,7 @@ pub fn to_text(splits: &Splits) -> Option<String> {
     Some(format!("metadata group {parent} is being split: {progress}"))
 }
 
-/// For programs.
+/// Returns the machine-readable form.
 pub fn as_json(splits: &Splits) -> Value {
     let current = splits.current.as_ref().map(|split| {
         let phase = match split.phase {
@@ -44,7 +44,7 @@ pub fn as_json(splits: &Splits) -> Value {
     json!({ "current": current, "objects_max": splits.objects_max })
 }
 
-/// How many objects each group has; nothing as long as they are being counted.
+/// Returns each group's object count, or an empty map while usage is still being counted.
 pub async fn objects(metadata: &Metadata) -> Result<BTreeMap<MetaGroupId, u64>, ReportError> {
     let config = metadata.refresh_config().await?;
     let buckets: Vec<BucketId> = config.buckets.values().map(|bucket| bucket.id).collect();

@@ -1,4 +1,4 @@
-//! The stripe table as operators look at it: all rows, and how many stripes are below full width.
+//! Scans of the stripe table for operators: listing all rows, and counting degraded stripes.
 
 use crate::ReportError;
 use std::time::Duration;
@@ -11,12 +11,12 @@ use tenfour_types::record::record_bytes;
 use tenfour_types::{MetaGroupId, Scaled, StripeId, StripeRow, TargetId};
 use tokio::time::{Instant, timeout, timeout_at};
 
-/// Rows asked for at once: as many as one answer has. They take some 1.5 MB at most, of the 4 MiB of a message.
+/// Rows per query: the maximum for one response. They take at most about 1.5 MB of a 4 MiB message.
 const ROWS_PER_QUERY: u32 = STRIPES_MAX as u32;
-/// A count ends after this, with the stripes that it got to.
+/// After this time, a count stops and returns its partial result.
 const COUNT_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Every stripe that metadata knows, in order, each once: where a metadata group was split, both have a row of what they share.
+/// Returns all stripes in id order. Merges the two rows of a stripe that is shared after a metadata group split.
 pub async fn all_stripes(metadata: &Metadata) -> Result<Vec<StripeRow>, ReportError> {
     let mut rows = Vec::new();
     for group in metadata.index_groups() {
@@ -39,7 +39,7 @@ pub async fn all_stripes(metadata: &Metadata) -> Result<Vec<StripeRow>, ReportEr
     Ok(rows)
 }
 
-/// Bytes that the stripes take on all targets together, as far as they could be counted in time.
+/// Returns the bytes that all stripes take on disk, or a partial sum on timeout.
 pub async fn stored_bytes(metadata: &Metadata) -> Result<u64, ReportError> {
     let mut bytes = 0;
     let deadline = Instant::now() + COUNT_TIMEOUT.scaled();
@@ -59,7 +59,7 @@ pub async fn stored_bytes(metadata: &Metadata) -> Result<u64, ReportError> {
     Ok(bytes)
 }
 
-/// How many misplaced shards are on one of these targets.
+/// Counts the misplaced shards on these targets.
 pub async fn misplaced_on(metadata: &Metadata, targets: &[TargetId]) -> Result<usize, ReportError> {
     loop {
         let (mut found, groups) = (0, metadata.index_groups());
@@ -74,14 +74,14 @@ pub async fn misplaced_on(metadata: &Metadata, targets: &[TargetId]) -> Result<u
                 found += overrides.filter(|entry| targets.contains(&entry.target)).count();
             }
         }
-        // Rows of one that was split meanwhile may have been met in neither half.
+        // Retry if a group was split during the scan, since rows may have been missed in both halves.
         if metadata.index_groups() == groups {
             return Ok(found);
         }
     }
 }
 
-/// The answer to a query for stripe rows; `None` when there are none left.
+/// Runs a query for stripe rows. Returns `None` for an empty page.
 pub async fn page(
     metadata: &Metadata,
     group: MetaGroupId,
@@ -102,11 +102,11 @@ pub(crate) async fn responds(metadata: &Metadata, group: MetaGroupId, within: Du
 /// How redundant the stripes of a cluster are.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StripeRedundancy {
-    /// Stripes looked at; `None` when nothing gave reason to look at them.
+    /// Number of stripes scanned; `None` if the whole table was not scanned.
     pub stripes: Option<u64>,
-    /// Those that have a shard missing, or misplaced: on another target than its placement group says.
+    /// Stripes with a missing or misplaced shard.
     pub below: u64,
-    /// Those of them that cannot be read now.
+    /// The subset of `below` that cannot be read now.
     pub unreadable: u64,
     /// The lowest tolerance among the readable ones.
     pub worst: Option<Tolerance>,
@@ -145,7 +145,7 @@ impl StripeRedundancy {
         }
     }
 
-    /// One pass. An error or the time limit leaves the result incomplete.
+    /// Runs one pass. An error or the time limit leaves the result incomplete.
     async fn count(
         metadata: &Metadata,
         map: &ClusterMap,
@@ -182,7 +182,7 @@ impl StripeRedundancy {
     }
 }
 
-/// A line of `tenfour status`.
+/// Returns the line for `tenfour status`.
 pub fn to_text(redundancy: &StripeRedundancy) -> String {
     let total = redundancy.stripes.map_or(String::new(), |stripes| format!(" of {stripes}"));
     let worst = match (redundancy.below, redundancy.unreadable, redundancy.worst) {

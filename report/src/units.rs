@@ -1,4 +1,4 @@
-//! Sizes as people write them: `64MiB`, `1.5TiB`, `4096`; and how long ago something was.
+//! Parses and formats human-readable sizes (`64MiB`, `1.5TiB`, `4096`) and durations.
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::fmt;
@@ -24,11 +24,10 @@ pub enum UnitError {
 pub struct ByteSize(pub u64);
 
 impl ByteSize {
-    /// So many MiB.
     pub const fn mib(count: u64) -> Self {
         Self(count << 20)
     }
-    /// As an amount of memory.
+    /// Converts to `usize`, saturating.
     pub fn as_usize(self) -> usize {
         usize::try_from(self.0).unwrap_or(usize::MAX)
     }
@@ -72,7 +71,7 @@ impl Serialize for ByteSize {
     }
 }
 
-/// A value as TOML has it.
+/// A TOML value that may be a number or a string.
 #[derive(Deserialize)]
 #[serde(untagged)]
 enum TomlValue {
@@ -89,7 +88,7 @@ impl<'de> Deserialize<'de> for ByteSize {
     }
 }
 
-/// A length of time; by default that between two backups of the metadata.
+/// A duration. The default is the interval between metadata backups.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Period(pub Duration);
 
@@ -99,7 +98,7 @@ impl Default for Period {
     }
 }
 
-/// Longest first; a second's parts last.
+/// Longest unit first, except that `ms` must be matched before `s`.
 const PERIODS: [(&str, u64); 5] =
     [("days", 86_400_000), ("h", 3_600_000), ("min", 60_000), ("ms", 1), ("s", 1000)];
 
@@ -146,17 +145,17 @@ impl<'de> Deserialize<'de> for Period {
     }
 }
 
-/// How long ago a moment was, roughly, as people say it; it is given in milliseconds since 1970.
+/// Formats the approximate time since `moment_ms`, given in milliseconds since the Unix epoch.
 pub fn age(moment_ms: u64) -> String {
     format_elapsed(now_ms().saturating_sub(moment_ms) / 1000)
 }
 
-/// What this machine's clock shows, milliseconds since 1970.
+/// Returns this machine's time in milliseconds since the Unix epoch.
 pub fn now_ms() -> u64 {
     SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).map_or(0, |now| now.as_millis() as u64)
 }
 
-/// So many seconds that have passed, roughly.
+/// Formats an elapsed time, rounding down.
 pub fn format_elapsed(seconds: u64) -> String {
     match seconds {
         0..120 => format!("{seconds} s"),
@@ -166,7 +165,7 @@ pub fn format_elapsed(seconds: u64) -> String {
     }
 }
 
-/// So many seconds that are left, roughly.
+/// Formats a remaining time, rounding up.
 pub fn remaining(seconds: u64) -> String {
     match seconds {
         0..90 => format!("{} s", seconds.max(1)),

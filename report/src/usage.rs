@@ -1,4 +1,4 @@
-//! What buckets hold, beside their quotas.
+//! Bucket usage and quotas.
 
 use crate::ReportError;
 use std::ops::Bound;
@@ -9,18 +9,15 @@ use tenfour_metadata_client::api::index::Usage;
 use tenfour_metadata_client::api::{Bucket, Config};
 use tenfour_types::{BucketId, BucketName};
 
-/// A bucket, what it holds, and what it may.
+/// A bucket with its usage and quota.
 #[derive(Clone, Debug)]
 pub struct BucketUsageReport {
-    /// The bucket.
     pub bucket: Bucket,
-    /// What it holds.
     pub used: Usage,
-    /// What it may.
     pub quota: Quota,
 }
 
-/// Of all buckets, or of one, by their names; `None` while that is being counted.
+/// Returns the usage of all buckets, or only of the named one, sorted by name. `None` while usage is still being counted.
 pub async fn fetch(
     metadata: &Metadata,
     config: &Arc<Config>,
@@ -30,7 +27,7 @@ pub async fn fetch(
     fetch_for(metadata, config, buckets.collect()).await
 }
 
-/// Of so many buckets at most, by their names, behind one.
+/// Like `fetch`, for up to `limit` buckets whose names sort after `after`.
 pub async fn page(
     metadata: &Metadata,
     config: &Config,

@@ -13,24 +13,24 @@ use tenfour_placement::{ClusterMap, NodeState, Tolerance};
 use tenfour_types::NodeId;
 use tenfour_types::limits::{DATA_SHARDS, TOTAL_SHARDS};
 
-/// With less of the room for objects left, percent, somebody should add disks.
+/// Percentage of free object capacity below which the state is a warning.
 const LOW_SPACE_PERCENT: u64 = 20;
-/// And with less than this, at once.
+/// Percentage of free object capacity below which the state is critical.
 const CRITICAL_SPACE_PERCENT: u64 = 10;
 
-/// How urgent it is. The numbers are the values of the metric `tenfour_health_state`.
+/// Severity of a finding. The numbers are the values of the metric `tenfour_health_state`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum State {
-    /// Nothing is to be done.
+    /// No action is needed.
     Ok = 0,
-    /// Look at it this week.
+    /// Needs attention this week.
     Warning = 1,
-    /// Look at it now: one more loss may cost data or service, or has.
+    /// Needs attention now: data or service is lost, or could be after one more failure.
     Critical = 2,
 }
 
 impl State {
-    /// For programs.
+    /// Returns the machine-readable name.
     pub fn name(self) -> &'static str {
         match self {
             Self::Ok => "ok",
@@ -62,7 +62,7 @@ impl Verdict {
             [check_metadata, check_space, check_gateways, check_stripes, check_garbage, check_events];
         let mut found: Vec<Finding> = vec![check_nodes(health)];
         found.extend(checks.iter().filter_map(|finding| finding(health)));
-        // The sort is stable, so the finding about nodes leads among equals.
+        // The sort is stable, so the finding about nodes comes first among equally severe ones.
         found.sort_by_key(|(state, _)| std::cmp::Reverse(*state));
         let (state, sentence) = found.remove(0);
         let (status, map) = (&health.status, &health.status.map);
@@ -72,7 +72,7 @@ impl Verdict {
         Self { state, sentence, findings: found.into_iter().map(|(_, text)| text).collect(), details }
     }
 
-    /// For programs.
+    /// Returns the machine-readable form.
     pub fn as_json(&self) -> Value {
         let notes: Vec<String> =
             self.findings.iter().chain(&self.details).map(|line| capitalised(line)).collect();
@@ -89,7 +89,7 @@ fn joined<T: ToString>(items: &[T]) -> String {
     items.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
 }
 
-/// Nodes that were taken out: they come back, or leave for good, only when an operator says so.
+/// Returns the nodes that were taken out. Only an operator can return or remove them.
 fn taken_out(map: &ClusterMap) -> Vec<NodeId> {
     map.nodes.iter().filter(|(_, node)| node.state == NodeState::Out).map(|(id, _)| *id).collect()
 }
@@ -233,7 +233,7 @@ fn check_stripes(health: &Health) -> Option<Finding> {
         let text = "Not all stripes could be checked in time, so the cluster may survive fewer losses than reported.";
         return Some((State::Warning, text.to_owned()));
     }
-    // Repair also counts the shards that it merely moves.
+    // Repair also counts shards that it only moves, so report them only when nothing is moving.
     let is_settled = health.stripes.below == 0
         && health.effective_map.groups_at_full_width() == health.effective_map.groups.len();
     let left = repair::sum(&health.status).shards_left;
@@ -275,7 +275,7 @@ mod tests {
 
     const GIB: u64 = 1 << 30;
 
-    /// Disks of 100 GiB are dealt out to the nodes in turn, so disk 1 is the first of node 1.
+    /// Disks of 100 GiB are assigned to the nodes round-robin, so disk 1 is the first of node 1.
     fn cluster(nodes: u32, disks: u32, used_bytes: u64) -> ClusterStatus {
         let mut status =
             ClusterStatus { leases: vec![(LeaseId(1), "gateway".to_owned())], ..ClusterStatus::default() };

@@ -1,6 +1,6 @@
-//! Where a process listens or is connected to, as people write it: an IP address or the name of a host, and a port.
+//! Network addresses as configured: an IP address or a host name, and a port.
 //!
-//! A name stays a name wherever it is stored or sent. Who connects looks it up, each time: what it stands for may have moved.
+//! Names are stored and sent unresolved. They are resolved for each connection, since the address may change.
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::fmt;
@@ -8,13 +8,13 @@ use std::net::SocketAddr;
 use std::str::FromStr;
 use thiserror::Error;
 
-/// Longest name of a host, bytes.
+/// Maximum length of a host name, in bytes.
 const NAME_BYTES_MAX: usize = 253;
 
-/// The name of a host, and a port: `meta-1.lan:9101`.
+/// A host name and a port, such as `meta-1.lan:9101`.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct HostName {
-    /// In lower case, as names that differ in it are the same.
+    /// Stored in lower case, since host names are case-insensitive.
     name: String,
     port: u16,
 }
@@ -24,11 +24,11 @@ pub struct HostName {
 pub enum HostPort {
     /// `10.0.0.1:9101` or `[2001:db8::1]:9101`.
     Ip(SocketAddr),
-    /// To be looked up.
+    /// A host name, resolved on use.
     Name(HostName),
 }
 
-/// Text that is no address with a port.
+/// The text is not a host and port.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 #[error(
     "invalid address {text:?}: expected a host and port, such as 10.0.0.1:9101, [2001:db8::1]:9101 or meta-1.lan:9101"
@@ -38,23 +38,21 @@ pub struct HostPortError {
 }
 
 impl HostName {
-    /// The name, without the port.
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// The port.
     pub fn port(&self) -> u16 {
         self.port
     }
 
-    /// The same host at another port.
+    /// Returns the same host with another port.
     pub fn with_port(&self, port: u16) -> Self {
         Self { name: self.name.clone(), port }
     }
 }
 
-/// Whether it can be the name of a host. Numbers with dots are addresses, and wrong ones here.
+/// Whether `text` is a valid host name. A name whose last label is numeric is rejected as a malformed IP address.
 pub fn is_host_name(text: &str) -> bool {
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.');
     let last = text.trim_end_matches('.').rsplit('.').next().unwrap_or_default();
@@ -101,7 +99,7 @@ impl fmt::Display for HostPort {
     }
 }
 
-/// As text, everywhere.
+/// Serialized as text in all formats.
 impl Serialize for HostPort {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.collect_str(self)

@@ -1,10 +1,10 @@
-//! Pauses between attempts: longer each time, and never the same for two that began together.
+//! Exponential backoff with jitter.
 //!
-//! When a cluster starts or a network comes back, thousands of processes try again. Chance spreads them, so that whom they all ask can answer.
+//! When a cluster starts or the network recovers, thousands of processes retry at once. Jitter spreads their attempts, so that they do not overload the server.
 
 use std::time::Duration;
 
-/// The pauses of one who tries again and again.
+/// Generates the delays for one retry loop.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Backoff {
     initial: Duration,
@@ -13,25 +13,25 @@ pub struct Backoff {
 }
 
 impl Backoff {
-    /// Pauses that double from the first to the longest.
+    /// Creates a backoff that doubles from `initial` up to `max`.
     pub const fn new(initial: Duration, max: Duration) -> Self {
         Self { initial, max, next: initial }
     }
 
-    /// The next pause: at least half of what it can be, and the rest by chance, which is any number.
+    /// Returns the next delay: between half and all of the current limit, chosen by `random`, a uniformly random number.
     pub fn next_delay(&mut self, random: u32) -> Duration {
         let limit: Duration = self.next;
         self.next = (limit * 2).min(self.max);
         limit / 2 + jitter(limit / 2, random)
     }
 
-    /// An attempt succeeded: the next pause is the first again.
+    /// Restarts from the initial delay. Call after a success.
     pub fn reset(&mut self) {
         self.next = self.initial;
     }
 }
 
-/// A part of this time, by chance, which is any number.
+/// Returns a fraction of `time`, chosen by `random`, a uniformly random number.
 pub fn jitter(time: Duration, random: u32) -> Duration {
     time.mul_f64(f64::from(random) / f64::from(u32::MAX))
 }

@@ -1,56 +1,55 @@
-//! Bugs that are planted on purpose, so that the checks which should catch them can be seen to do it.
+//! Deliberately planted bugs, used to verify that the tests catch them.
 //!
-//! Only a build with the feature `planted-bugs` has any; there one of them is chosen, by its name in `TENFOUR_PLANTED_BUG` or by a test. In every other
-//! build [`is_planted`] is the constant `false`, and what hangs on it is not compiled in.
+//! They exist only in builds with the `planted-bugs` feature, where one is selected by name in `TENFOUR_PLANTED_BUG` or by a test. In all other builds [`is_planted`] is the constant `false`, and the dependent code is compiled out.
 
-/// Whether this build has any.
+/// Whether this build includes the planted bugs.
 pub const COMPILED_IN: bool = cfg!(feature = "planted-bugs");
-/// The variable of the environment that chooses one.
+/// Environment variable that selects a bug.
 pub const ENV_VAR: &str = "TENFOUR_PLANTED_BUG";
 /// In a build with planted bugs, a metadata replica that finds this file in its directory removes it and makes its Raft cores panic.
 pub const RAFT_PANIC_FILE: &str = "inject-raft-panic";
 
-/// What can be wrong.
+/// A bug that can be planted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
 pub enum Bug {
-    /// A node answers before its group commit was flushed.
+    /// A node acknowledges a write before its group commit is flushed.
     AckBeforeFsync = 1,
-    /// A new segment's name is not made durable.
+    /// A new segment's directory entry is not synced.
     DirectoryNotFsynced,
-    /// Nodes and gateways take bytes that are not those of their digest.
+    /// Nodes and gateways accept bytes that do not match their digest.
     DigestIgnored,
-    /// A metadata replica answers reads from its table, whoever leads.
+    /// A metadata replica serves reads without confirming its leadership.
     FollowerRead,
-    /// A command that is sent again happens again.
+    /// A retried command is applied again.
     NoReplyCache,
-    /// A commit by an old map is taken for one by the newest.
+    /// A commit based on an old map is treated as based on the newest.
     NoEpochCheck,
-    /// Memory into which a node was to write is used again after a while, and the node can write to it still.
+    /// A buffer granted to a node is reused while the node can still write to it.
     BufferReuse,
-    /// Garbage collection goes by a clock: whoever has not committed after half a second never will.
+    /// Garbage collection assumes that a stripe not committed within half a second never will be.
     CollectByClock,
-    /// Between the look at a copy at home and the end of the override that names another one, the first is garbage.
+    /// A copy at home can be collected as garbage after repair has verified it, but before the override is cleared.
     NoPin,
-    /// What an object held of a stripe is given back twice, so that the stripe goes while others still live in it.
+    /// An object's bytes are subtracted from a stripe twice, so the stripe is freed while other objects still use it.
     CreditTwice,
     /// A version is deleted although it is locked.
     NoObjectLock,
-    /// A delete marker is not stored, so that what it hid is back.
+    /// A delete marker is not stored, so the version it should hide reappears.
     MarkerLost,
-    /// Lifecycle deletes whatever has the name of what expired.
+    /// Lifecycle deletes by key, even if the expired version has been replaced.
     ExpireByName,
-    /// A gateway goes on deciding by the buckets and users that it knows, although it learned that there are newer ones.
+    /// A gateway keeps authorising with its cached buckets and users after learning that they are stale.
     StalePermissions,
-    /// A gateway goes on deciding by the first policy that it read of a bucket.
+    /// A gateway keeps using the first policy that it read for a bucket.
     StalePolicy,
-    /// What is encrypted is decrypted, whatever its tag says.
+    /// Decryption ignores the authentication tag.
     AuthTagIgnored,
-    /// The stripe in which a package lies is not authenticated with it.
+    /// An encrypted package's stripe is not authenticated.
     StripeNotAuthenticated,
-    /// Nor is its number there.
+    /// A package's number within its stripe is not authenticated.
     NumberNotAuthenticated,
-    /// Nor whether it is the last one.
+    /// The flag that marks the last package is not authenticated.
     EndNotAuthenticated,
     /// A metadata replica stays in service after a task of one of its Raft groups has died.
     DeadCoreIgnored,
@@ -62,7 +61,6 @@ pub enum Bug {
 pub struct UnknownBug;
 
 impl Bug {
-    /// All of them.
     pub const ALL: [Self; 20] = [
         Self::AckBeforeFsync,
         Self::DirectoryNotFsynced,
@@ -86,12 +84,12 @@ impl Bug {
         Self::DeadCoreIgnored,
     ];
 
-    /// The one of that name.
+    /// Looks up a bug by name. The error lists the known names.
     pub fn from_name(name: &str) -> Result<Self, UnknownBug> {
         Self::ALL.into_iter().find(|bug| bug.name() == name).ok_or(UnknownBug)
     }
 
-    /// As it is chosen.
+    /// Returns the name by which the bug is selected.
     pub fn name(self) -> &'static str {
         match self {
             Self::AckBeforeFsync => "ack-before-fsync",
@@ -121,7 +119,7 @@ impl Bug {
 #[cfg(feature = "planted-bugs")]
 pub use planted::{is_planted, plant};
 
-/// Whether this is to be wrong: not in this build.
+/// Always false: this build has no planted bugs.
 #[cfg(not(feature = "planted-bugs"))]
 #[inline(always)]
 pub const fn is_planted(_: Bug) -> bool {
@@ -137,7 +135,7 @@ mod planted {
     const NOT_READ: u8 = u8::MAX;
     static PLANTED: AtomicU8 = AtomicU8::new(NOT_READ);
 
-    /// Whether this is to be wrong.
+    /// Whether `bug` is the one planted in this process.
     pub fn is_planted(bug: Bug) -> bool {
         let mut planted = PLANTED.load(Ordering::Relaxed);
         if planted == NOT_READ {
@@ -148,7 +146,7 @@ mod planted {
         planted == bug as u8
     }
 
-    /// Chooses for this process, from now on.
+    /// Selects the planted bug for this process.
     pub fn plant(bug: Option<Bug>) {
         PLANTED.store(bug.map_or(NONE, |bug| bug as u8), Ordering::Relaxed);
     }

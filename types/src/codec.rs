@@ -1,42 +1,42 @@
-//! How a value becomes bytes: one byte of format version, then postcard. A decoder takes any bytes and never panics.
+//! The binary encoding: one format version byte followed by postcard. Decoders accept arbitrary input and never panic.
 
 use serde::{Serialize, de::DeserializeOwned};
 use thiserror::Error;
 
-/// Bytes that are not what they should be.
+/// Why bytes could not be decoded.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum DecodeError {
-    /// Written by a newer version, or not ours at all.
+    /// Written by a newer version, or not in this format.
     #[error("{name}: unsupported format version {found} (this build reads 1 to {newest})")]
     Version {
-        /// What was to be read.
+        /// Name of the expected type.
         name: &'static str,
         /// The version byte found.
         found: u8,
         /// The newest version that can be read.
         newest: u8,
     },
-    /// Cut off, too long, or with fields out of range.
+    /// Truncated, too long, or with fields out of range.
     #[error("{name}: malformed")]
     Malformed {
-        /// What was to be read.
+        /// Name of the expected type.
         name: &'static str,
     },
 }
 
-/// A value with a versioned binary form, stored or sent.
+/// A value with a versioned binary encoding, for storage or the network.
 pub trait Wire: Serialize + DeserializeOwned {
-    /// For error messages.
+    /// Name of the type in error messages.
     const NAME: &'static str;
-    /// The version that is written; a reader knows this one and the migrations from those before it.
+    /// The format version that is written. Readers accept it and all earlier ones.
     const VERSION: u8 = 1;
 
-    /// The bytes of this value.
+    /// Encodes the value.
     fn to_bytes(&self) -> Vec<u8> {
         postcard::to_extend(self, vec![Self::VERSION]).unwrap_or_default()
     }
 
-    /// The value of these bytes, all of them.
+    /// Decodes a value. Trailing bytes are an error.
     fn from_bytes(bytes: &[u8]) -> Result<Self, DecodeError> {
         let malformed = DecodeError::Malformed { name: Self::NAME };
         let (&version, body) = bytes.split_first().ok_or_else(|| malformed.clone())?;
@@ -55,7 +55,7 @@ pub trait Wire: Serialize + DeserializeOwned {
     }
 }
 
-/// Fixed-layout fields: reads little-endian numbers and byte arrays off a slice, never past its end.
+/// Reads little-endian numbers and byte arrays from a slice, with bounds checks.
 pub(crate) struct FieldReader<'a>(pub &'a [u8]);
 
 impl FieldReader<'_> {

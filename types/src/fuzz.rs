@@ -1,7 +1,6 @@
-//! What must hold of any bytes that are decoded here: the fuzz targets of this crate, which plain tests replay over `fuzz/corpus`.
+//! Fuzz targets for this crate's decoders. Ordinary tests replay them over `fuzz/corpus`.
 //!
-//! Each function takes any bytes, panics where a promise is broken, and returns whether they were what it decodes. The shard record
-//! is not here: what its checksums are computed with is `node`'s to know, and so is its target.
+//! Each function takes arbitrary bytes, panics if an invariant is violated, and returns whether they could be decoded. The fuzz target for shard records is in `node`, which has the checksum implementation.
 
 use crate::native::frame::{self, Opener, Sealer};
 use crate::native::login::{day_number, format_date};
@@ -17,7 +16,7 @@ pub fn messages(bytes: &[u8]) -> bool {
     round_trips::<Hello>(bytes) | round_trips::<ToNode>(bytes) | round_trips::<FromNode>(bytes)
 }
 
-/// S3 over RDMA: greetings, logins, frames (as they are, and with a good MAC around any message), requests and answers.
+/// S3 over RDMA: greetings, logins, frames (as given, and with a valid MAC around arbitrary bytes), requests and responses.
 pub fn native(bytes: &[u8]) -> bool {
     let greeting = Greeting::decode(bytes).is_ok_and(|greeting| greeting.encode() == bytes);
     let login = Login::from_bytes(bytes).is_ok_and(|login| {
@@ -34,7 +33,7 @@ pub fn native(bytes: &[u8]) -> bool {
         | round_trips::<ToClient>(bytes)
 }
 
-/// A frame opens once, with its own number, and under its own key.
+/// Checks that a frame is accepted only once, in sequence, and with the right key.
 fn check_frame(bytes: &[u8]) -> bool {
     const KEYS: [[u8; 32]; 2] = [[3; 32], [4; 32]];
     let [key, other] = KEYS;
@@ -54,7 +53,7 @@ fn sealed(sealer: &Sealer, message: &[u8]) -> Vec<u8> {
     sealer.header(message).map(|head| [&head[..], message].concat()).unwrap_or_default()
 }
 
-/// Descriptors of clients' memory, and the words of control requests: lines of `name: value`.
+/// Clients' memory descriptors, and the headers of control requests as lines of `name: value`.
 pub fn rdma_token(bytes: &[u8]) -> bool {
     let Ok(text) = std::str::from_utf8(bytes) else { return false };
     let is_token = text.parse::<Token>().is_ok_and(|token| {
@@ -82,12 +81,12 @@ pub fn rdma_token(bytes: &[u8]) -> bool {
     is_token | connect | connected | prepare | ready
 }
 
-/// What metadata stores of objects.
+/// Manifests and stripe rows.
 pub fn rows(bytes: &[u8]) -> bool {
     round_trips::<Manifest>(bytes) | round_trips::<StripeRow>(bytes)
 }
 
-/// Names and ids that come as text, and stripe ids that come as bytes.
+/// Names and ids in text form, and stripe ids in binary form.
 pub fn names(bytes: &[u8]) -> bool {
     if let Some(id) = bytes.first_chunk() {
         assert_eq!(StripeId::from_bytes(*id).to_bytes(), *id);
@@ -102,8 +101,7 @@ pub fn names(bytes: &[u8]) -> bool {
     upload | bucket | key
 }
 
-/// What decodes encodes, in no more bytes, and decodes to the same again. (Postcard also reads numbers that are written longer
-/// than they need be, so the bytes may differ.)
+/// Checks that a decoded value re-encodes to no more bytes, and decodes to the same value again. The bytes may differ, because postcard accepts overlong integers.
 fn round_trips<T: Wire + PartialEq + Debug>(bytes: &[u8]) -> bool {
     let Ok(value) = T::from_bytes(bytes) else { return false };
     let encoded = value.to_bytes();

@@ -1,4 +1,4 @@
-//! Identifiers. Each is its own type, so that a node is never taken for a target; none carries behaviour beyond its codec.
+//! Identifier types. Each is a distinct newtype, so that a node id cannot be mistaken for a target id.
 
 use crate::limits::{DATA_SHARDS, DIGEST_BYTES, KEY_SLOTS, TOTAL_SHARDS};
 use serde::{Deserialize, Serialize};
@@ -28,7 +28,7 @@ number_id!(
     NodeId(u32), "n"
 );
 number_id!(
-    /// One disk of one node; never used again once it was lost.
+    /// One disk of one node. The id of a lost disk is never reused.
     TargetId(u32), "t"
 );
 number_id!(
@@ -44,20 +44,19 @@ number_id!(
     Epoch(u64), "e"
 );
 number_id!(
-    /// A gateway's lease: it numbers its stripes and commands under it.
+    /// A gateway's lease, within which its stripes and commands are numbered.
     LeaseId(u64), "l"
 );
 number_id!(
-    /// One incarnation of a bucket: deleted and recreated, a bucket has another id.
+    /// One incarnation of a bucket. A deleted and recreated bucket gets a new id.
     BucketId(u64), "b"
 );
 number_id!(
-    /// The version of what every request is checked against: buckets and users. Fenced into every metadata group.
+    /// The version of the buckets and users that requests are authorised against. Fences carry it to every metadata group.
     ConfigVersion(u64), "c"
 );
 
-/// Identifies a cluster: 16 random bytes, in every superblock and every handshake, so that no disk or peer of another
-/// cluster is ever taken for ours.
+/// Identifies a cluster: 16 random bytes, checked in every superblock and handshake to reject disks and peers of other clusters.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 pub struct ClusterId(pub [u8; 16]);
 
@@ -78,19 +77,18 @@ impl fmt::Debug for ClusterId {
 pub struct ShardIndex(u8);
 
 impl ShardIndex {
-    /// The index, or `None` when it is 14 or more.
+    /// Returns `None` if `index` is 14 or more.
     pub const fn new(index: usize) -> Option<Self> {
         if index < TOTAL_SHARDS { Some(Self(index as u8)) } else { None }
     }
-    /// All 14, in order.
+    /// Returns all 14 indexes, in order.
     pub fn all() -> impl Iterator<Item = Self> {
         (0..TOTAL_SHARDS as u8).map(Self)
     }
-    /// As a position in an array of 14.
     pub const fn get(self) -> usize {
         self.0 as usize
     }
-    /// Whether the shard holds object bytes as they are.
+    /// Whether this is a data shard, as opposed to parity.
     pub const fn is_data(self) -> bool {
         (self.0 as usize) < DATA_SHARDS
     }
@@ -117,19 +115,19 @@ impl fmt::Debug for ShardIndex {
     }
 }
 
-/// Names a stripe for ever: the metadata group whose objects it holds, the lease that wrote it, and a counter under that lease.
+/// A stripe's permanent id: its metadata group, the lease that wrote it, and a counter within that lease.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct StripeId {
     /// The metadata group of the stripe's row.
     pub meta_group: MetaGroupId,
     /// The lease of the gateway that wrote it (48 bits are stored).
     pub lease: LeaseId,
-    /// Counts up under the lease.
+    /// Increases within the lease.
     pub counter: u64,
 }
 
 impl MetaGroupId {
-    /// No group: the name under which the stripes of metadata backups lie. No stripe table knows them.
+    /// Pseudo-group in the ids of metadata backup stripes, which are in no stripe table.
     pub const BACKUPS: Self = Self(u16::MAX);
 }
 
@@ -137,13 +135,12 @@ impl StripeId {
     /// Length of [`StripeId::to_bytes`].
     pub const BYTES: usize = 16;
 
-    /// Whether the stripe belongs to a backup of the metadata. It has no row anywhere, is found by looking at the disks, and is deleted by
-    /// the backups' own retention alone: to garbage collection, repair and checks of the stripe table it does not exist.
+    /// Whether the stripe belongs to a metadata backup. Such a stripe has no row, is found by scanning the disks, and is deleted only by backup retention. Garbage collection, repair and stripe table checks ignore it.
     pub fn is_backup(self) -> bool {
         self.meta_group == MetaGroupId::BACKUPS
     }
 
-    /// Big-endian, so that the order of bytes is the order of ids: group (2), lease (6), counter (8).
+    /// Encodes the id big-endian, so that byte order matches id order: group (2 bytes), lease (6), counter (8).
     pub fn to_bytes(self) -> [u8; Self::BYTES] {
         let head = (u64::from(self.meta_group.0) << 48) | (self.lease.0 & LEASE_MASK);
         let mut out = [0; Self::BYTES];
@@ -178,12 +175,12 @@ impl fmt::Debug for StripeId {
     }
 }
 
-/// Names a command for ever, so that sent twice it happens once: the lease it was sent under and a counter.
+/// A command's unique id, used to deduplicate retries: the sender's lease and a counter.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct CommandId {
     /// The sender's lease.
     pub lease: LeaseId,
-    /// Counts up under the lease, over all metadata groups.
+    /// Increases within the lease, across all metadata groups.
     pub sequence: u64,
 }
 
@@ -198,7 +195,7 @@ impl fmt::Debug for CommandId {
     }
 }
 
-/// Names a multipart upload: the command that created it.
+/// Identifies a multipart upload by the command that created it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct UploadId(pub CommandId);
 
@@ -216,7 +213,7 @@ impl std::str::FromStr for UploadId {
     type Err = &'static str;
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         const MALFORMED: &str = "invalid upload id";
-        // One form for each id: no sign, which the parser of numbers takes, and no upper case.
+        // Accept only the canonical form: no upper case, and no sign, which `from_str_radix` would allow.
         if text.len() != 28 || !text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f')) {
             return Err(MALFORMED);
         }
@@ -231,7 +228,7 @@ impl std::str::FromStr for UploadId {
 pub struct Digest(pub [u8; DIGEST_BYTES]);
 
 impl Digest {
-    /// The digest of what was fed to `hasher`.
+    /// Returns the digest of the input so far.
     pub fn finalize(hasher: &blake3::Hasher) -> Self {
         let mut out = [0; DIGEST_BYTES];
         hasher.finalize_xof().fill(&mut out);
@@ -249,7 +246,7 @@ impl fmt::Debug for Digest {
     }
 }
 
-/// The fixed slot (0..1024) of a key: buckets and keys hash to slots, slots map to metadata groups.
+/// Returns a key's slot (0..1024). Bucket and key hash to a fixed slot, and slots map to metadata groups.
 pub fn key_slot(bucket: BucketId, key: &str) -> u16 {
     let mut hasher = blake3::Hasher::new();
     hasher.update(&bucket.0.to_le_bytes());

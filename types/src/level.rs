@@ -1,17 +1,12 @@
-//! Levels: what the processes of a cluster may say to each other and store while they are upgraded one after the other.
+//! Feature levels, which define what a cluster's processes may send and store during a rolling upgrade.
 //!
-//! Every process tells the newest level that it speaks. The cluster has a level too, the lowest of all, raised when everybody speaks a
-//! newer one and never lowered: from then on there may be things in the stores that older processes cannot read. What a level
-//! brought is sent and stored from that level on, and not before.
+//! Every process reports the newest level that it supports. The cluster's level is raised once all processes support a newer one. It is never lowered, because the stores may then contain data that older processes cannot read. A feature is sent or stored only once the cluster has reached its level.
 //!
 //! Level 2 is release d270f17 and level 3 is release be64bb09. Both are closed; level 4 is open.
 //!
-//! **To add something**, put the new variant at the end of its enum. That is all: whatever stands behind the variants counted in [`VariantCounts`] is of the
-//! newest level, and the handles that send it hold it back until the cluster is there. Who releases a version adds the counts of its
-//! level here and opens the next. A new *field* needs a version step of its own (`crate::Wire`), written by the cluster's level.
+//! **To add a command or query**, append the new variant to its enum. Any variant beyond those counted in [`VariantCounts`] belongs to the newest level, and the client handles do not send it until the cluster has reached that level. When releasing a version, add its level's counts here and open the next level. A new *field* needs its own format version (`crate::Wire`), written according to the cluster's level.
 //!
-//! Messages to nodes are not held back: who sends a newer one asks for the cluster's level first, as for
-//! [`ToNode::FetchAtEpoch`](crate::shard_service::ToNode::FetchAtEpoch).
+//! Messages to nodes are not gated automatically: the sender of a newer one must check the cluster's level first, as for [`ToNode::FetchAtEpoch`](crate::shard_service::ToNode::FetchAtEpoch).
 
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -19,22 +14,22 @@ use std::sync::atomic::{AtomicU16, Ordering};
 
 static PROCESS_MAX: AtomicU16 = AtomicU16::new(Level::NEWEST.0);
 
-/// A level. Two that are adjacent run side by side.
+/// A feature level. Processes of adjacent levels can run together.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Level(pub u16);
 
 impl Level {
-    /// The level of processes which say nothing of levels.
+    /// The level of processes that predate levels.
     pub const FIRST: Self = Self(1);
-    /// The newest that this build speaks.
+    /// The newest level that this build supports.
     pub const NEWEST: Self = Self(4);
 
-    /// The newest that this process speaks.
+    /// Returns the newest level that this process supports.
     pub fn process_max() -> Self {
         Self(PROCESS_MAX.load(Ordering::Relaxed))
     }
 
-    /// From now on this process speaks no newer one, as if it were of an older version.
+    /// Limits this process to this level, as if it were an older version.
     pub fn set_process_max(self) {
         PROCESS_MAX.store(self.0.clamp(Self::FIRST.0, Self::NEWEST.0), Ordering::Relaxed);
     }
@@ -56,35 +51,34 @@ impl fmt::Debug for Level {
     }
 }
 
-/// From this level on everybody takes the name of a host for an address, of nodes in the map and of metadata replicas.
+/// From this level on, the addresses of nodes and metadata replicas may be host names.
 pub const HOST_NAMES: Level = Level(3);
 
-/// From this level on nodes leave the blocks of a shard to be verified by who reads them, when asked to
-/// ([`ToNode::FetchUnverified`](crate::shard_service::ToNode::FetchUnverified)).
+/// From this level on, a reader may ask nodes to skip block verification and do it itself ([`ToNode::FetchUnverified`](crate::shard_service::ToNode::FetchUnverified)).
 pub const VERIFY_AT_READER: Level = Level(3);
 
-/// From this level on nodes compute lost shards for the node where these belong ([`ToNode::Reconstruct`](crate::shard_service::ToNode::Reconstruct)).
+/// From this level on, nodes reconstruct lost shards on behalf of the shards' new home ([`ToNode::Reconstruct`](crate::shard_service::ToNode::Reconstruct)).
 pub const REMOTE_RECONSTRUCTION: Level = Level(3);
 
-/// From this level on objects have attributes, and buckets may keep versions.
+/// From this level on, objects have attributes and buckets may be versioned.
 pub const VERSIONS: Level = Level(3);
 
-/// From this level on the checkpoints of a disk's index say what the headers of its segments say: an earlier version rebuilds the index.
+/// From this level on, index checkpoints include the segment headers. An earlier version has to rebuild such an index.
 pub const CHECKPOINTED_HEADERS: Level = Level(3);
 
-/// From this level on the bytes of small objects may be stored again in other stripes.
+/// From this level on, small objects may be repacked into other stripes.
 pub const REPACKING: Level = Level(3);
 
-/// From this level on a backup of the metadata may hold only what changed since another one.
+/// From this level on, metadata backups may be incremental.
 pub const INCREMENTAL_BACKUPS: Level = Level(3);
 
-/// From this level on who reads group 0 takes answers of up to [`RESPONSE_BYTES_MAX`](crate::limits::RESPONSE_BYTES_MAX), and not of a message alone.
+/// From this level on, clients of group 0 accept responses of up to [`RESPONSE_BYTES_MAX`](crate::limits::RESPONSE_BYTES_MAX), beyond the size of one message.
 pub const LARGE_RESPONSES: Level = Level(3);
 
-/// From this level on a cluster may have more than 16,384 placement groups: its map no longer has to fit into a message.
+/// From this level on, a cluster may have more than 16,384 placement groups, since its map no longer has to fit into one message.
 pub const MANY_GROUPS: Level = LARGE_RESPONSES;
 
-/// From this level on groups of the metadata may be on some of its replicas, and move between them.
+/// From this level on, metadata groups may be hosted on a subset of the replicas, and move between them.
 pub const GROUPS_MOVE: Level = Level(3);
 
 /// From this level on, nodes store the cluster's [`Topology`](crate::shard_service::Topology) on their disks.
@@ -96,21 +90,21 @@ pub const ENCRYPT_IN_PLACE: Level = Level(4);
 /// From this level on buckets, users and their settings are distributed entry by entry and limited per owner, and need not fit into one message.
 pub const CONFIG_ENTRIES: Level = Level(4);
 
-/// An enum that is sent or stored, and how many variants it had when each level was complete, from [`Level::FIRST`] on.
+/// The number of variants that a sent or stored enum had at each closed level, starting with [`Level::FIRST`].
 #[derive(Clone, Copy, Debug)]
 pub struct VariantCounts(&'static [u32]);
 
 /// Commands of group 0.
 pub const CLUSTER_COMMANDS: VariantCounts = VariantCounts(&[15, 27, 44]);
-/// Reads of group 0.
+/// Queries of group 0.
 pub const CLUSTER_QUERIES: VariantCounts = VariantCounts(&[4, 11, 18]);
 /// Commands of the index groups.
 pub const INDEX_COMMANDS: VariantCounts = VariantCounts(&[9, 10, 21]);
-/// Reads of the index groups.
+/// Queries of the index groups.
 pub const INDEX_QUERIES: VariantCounts = VariantCounts(&[9, 13, 22]);
 
 impl VariantCounts {
-    /// The level that brought a value's variant.
+    /// Returns the level that introduced a value's variant.
     pub fn level_of(self, value: &impl Serialize) -> Level {
         let variant = variant_index(value);
         let before = self.0.iter().filter(|count| variant >= **count).count();
@@ -118,10 +112,10 @@ impl VariantCounts {
     }
 }
 
-/// The position of an enum value's variant: what its encoding begins with.
+/// Returns the index of an enum value's variant, which is the start of its encoding.
 fn variant_index(value: &impl Serialize) -> u32 {
     let mut head = [0; 5];
-    // What does not fit is left out, with an error: only the beginning is wanted.
+    // Only the first bytes are needed, so ignore the error about the rest not fitting.
     let _ = postcard::to_slice(value, &mut head);
     postcard::take_from_bytes(&head).map_or(u32::MAX, |(variant, _)| variant)
 }

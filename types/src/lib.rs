@@ -1,6 +1,6 @@
-//! The words of tenfour: ids, names, manifests, stripe rows, the shard record, the shard service's messages, and the limits.
+//! The shared types of tenfour: ids, names, manifests, stripe rows, the shard record, the shard service's messages, and limits.
 //!
-//! Everything that is stored or sent has its codec here. This crate never does I/O, never waits and never looks at a clock.
+//! The codecs for stored and sent data are defined here. This crate never does I/O, blocks or reads a clock.
 
 mod address;
 pub mod backoff;

@@ -1,16 +1,16 @@
-//! Lines of a log that would repeat: said at once, and then at most every minute, with how many were left out.
+//! Rate limiting for repeated log lines. A line is logged immediately, then at most once a minute with the number of suppressed repeats.
 //!
-//! What goes wrong a few times a second, for as long as nobody mends it, would fill the log and hide the rest.
+//! Otherwise a persistent error that occurs several times a second would flood the log.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
-/// A line is said again after this.
+/// Minimum interval between repeats of a line.
 pub const REPEAT_INTERVAL: Duration = Duration::from_secs(60);
-/// Different lines that are remembered. More are taken for one, so that nobody floods a log by saying each time something else.
+/// Maximum number of distinct lines tracked. Further lines share one entry, so that varying the text cannot flood the log.
 const TRACKED_LINES_MAX: usize = 256;
 
-/// Remembers which lines were said, and when.
+/// Tracks when each line was last logged.
 #[derive(Debug, Default)]
 pub struct LogLimiter(HashMap<String, LastLogged>);
 
@@ -21,7 +21,7 @@ struct LastLogged {
 }
 
 impl LogLimiter {
-    /// Whether the line is to be said now: `Some` with how many like it were left out since it was said last.
+    /// Returns `Some` if the line should be logged now, with the number of repeats suppressed since it was last logged.
     pub fn admit(&mut self, line: &str, now: Instant) -> Option<u64> {
         let is_old = |last: &LastLogged| now.saturating_duration_since(last.at) >= REPEAT_INTERVAL;
         if !self.0.contains_key(line) && self.0.len() >= TRACKED_LINES_MAX {

@@ -1,24 +1,22 @@
-//! One immutable version of an object.
+//! The manifest, which describes one immutable object version.
 
 use crate::{Checksum, CommandId, ETag, Headers, StripeId, UploadId, Wire};
 use serde::{Deserialize, Serialize};
 
-/// One immutable object version. Committing it is the one moment at which a PUT happens.
+/// One immutable object version. A PUT takes effect when its manifest is committed.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Manifest {
-    /// The command that committed it: the version's identity.
+    /// The command that committed the manifest, which also identifies the version.
     pub version: CommandId,
-    /// Object bytes.
+    /// Object size in bytes.
     pub size: u64,
-    /// As clients expect it.
     pub etag: ETag,
-    /// For `Last-Modified` alone, milliseconds since 1970; nothing is decided by it.
+    /// `Last-Modified`, in milliseconds since the Unix epoch. Not used to order writes.
     pub modified_ms: u64,
-    /// What was verified or computed on the way in.
+    /// Checksums verified or computed during the upload.
     pub checksums: Vec<Checksum>,
-    /// What the client stored beside the bytes.
+    /// Standard headers and user metadata.
     pub headers: Headers,
-    /// Where the bytes are.
     pub body: Body,
 }
 
@@ -26,16 +24,15 @@ impl Wire for Manifest {
     const NAME: &'static str = "manifest";
 }
 
-/// Where the bytes of an object are, in their order.
+/// The location of an object's bytes, in order.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Body {
     /// Ranges of stripes; none for an empty object.
     Extents(Vec<Extent>),
-    /// The parts of an upload, whose extents stay in the table of parts.
+    /// The parts of a multipart upload, whose extents stay in the parts table.
     Parts {
-        /// The completed upload.
         upload: UploadId,
-        /// The parts that Complete named, in ascending order.
+        /// The parts listed in Complete, in ascending order.
         parts: Vec<PartRef>,
     },
 }
@@ -43,11 +40,9 @@ pub enum Body {
 /// A range of object bytes inside a stripe.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Extent {
-    /// The stripe.
     pub stripe: StripeId,
-    /// Where it begins among the stripe's data bytes.
+    /// Offset within the stripe's data bytes.
     pub offset: u32,
-    /// Its length.
     pub bytes: u32,
 }
 
@@ -56,8 +51,7 @@ pub struct Extent {
 pub struct PartRef {
     /// 1 to 10,000.
     pub number: u32,
-    /// Which upload of that number (a part can be sent again): the command that committed it.
+    /// The command that committed the part. Distinguishes repeated uploads of the same part number.
     pub version: CommandId,
-    /// Its length.
     pub bytes: u64,
 }

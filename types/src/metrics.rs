@@ -1,20 +1,20 @@
-//! How long things take, counted for operators: what processes measure, tell each other, and show.
+//! Latency histograms and the metrics that processes report for operators.
 //!
-//! Counting is a few additions to atomics. The bounds are not sent along with what was counted, so they never change.
+//! Recording a sample takes a few atomic additions. The bucket bounds are not sent with the counts, so they must never change.
 
 use crate::{MetaGroupId, TargetId};
 use serde::{Deserialize, Serialize};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-/// Up to so many microseconds takes what is counted at each place; the rest is counted behind them.
+/// Inclusive upper bound of each bucket, in microseconds. One further bucket counts longer durations.
 pub const BOUNDS_MICROS: [u64; 17] = [
     100, 250, 500, 1_000, 2_500, 5_000, 10_000, 25_000, 50_000, 100_000, 250_000, 500_000, 1_000_000,
     2_500_000, 5_000_000, 10_000_000, 30_000_000,
 ];
 const BUCKETS: usize = BOUNDS_MICROS.len() + 1;
 
-/// Counts how long something took, each time.
+/// A lock-free latency histogram.
 #[derive(Debug, Default)]
 pub struct Histogram {
     counts: [AtomicU64; BUCKETS],
@@ -22,7 +22,7 @@ pub struct Histogram {
 }
 
 impl Histogram {
-    /// It took so long once more.
+    /// Records one sample.
     pub fn record(&self, duration: Duration) {
         let nanos = u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX);
         let bucket = BOUNDS_MICROS.partition_point(|bound| bound * 1000 < nanos);
@@ -32,40 +32,40 @@ impl Histogram {
         self.nanos.fetch_add(nanos, Ordering::Relaxed);
     }
 
-    /// What was counted so far.
+    /// Returns the current counts.
     pub fn snapshot(&self) -> HistogramSnapshot {
         let load = |value: &AtomicU64| value.load(Ordering::Relaxed);
         HistogramSnapshot { counts: self.counts.each_ref().map(load), nanos: load(&self.nanos) }
     }
 }
 
-/// What a [`Histogram`] has counted.
+/// A copy of a [`Histogram`]'s counts.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct HistogramSnapshot {
-    /// How often, by [`BOUNDS_MICROS`].
+    /// Number of samples per bucket of [`BOUNDS_MICROS`].
     pub counts: [u64; BUCKETS],
-    /// All of it together, nanoseconds.
+    /// Sum of all samples, in nanoseconds.
     pub nanos: u64,
 }
 
 impl HistogramSnapshot {
-    /// How often.
+    /// Returns the number of samples.
     pub fn count(&self) -> u64 {
         self.counts.iter().sum()
     }
 
-    /// All of it together, seconds.
+    /// Returns the sum of all samples, in seconds.
     pub fn seconds(&self) -> f64 {
         self.nanos as f64 / 1e9
     }
 
-    /// How long it took on average, seconds; `None` when it never was.
+    /// Returns the mean in seconds, or `None` if there are no samples.
     pub fn mean(&self) -> Option<f64> {
         let count = self.count();
         (count > 0).then(|| self.seconds() / count as f64)
     }
 
-    /// Within how many seconds such a part of all was done, 0.99 for 99 of 100: as near as the bounds tell, and never more than the last one.
+    /// Estimates a quantile (0.99 for p99) in seconds, by interpolating within its bucket. Capped at the last bound.
     pub fn quantile(&self, fraction: f64) -> Option<f64> {
         let rank = self.count() as f64 * fraction;
         let (mut below, mut from) = (0.0, 0);
@@ -80,7 +80,7 @@ impl HistogramSnapshot {
         (self.count() > 0).then_some(from as f64 / 1e6)
     }
 
-    /// What came since an earlier look. A process that was started again has begun anew: all of it came since.
+    /// Returns the samples recorded since `before`. If the count went down, the process has restarted, and all samples are returned.
     pub fn since(&self, before: &Self) -> Self {
         if self.count() < before.count() {
             return self.clone();
@@ -92,7 +92,7 @@ impl HistogramSnapshot {
         Self { counts, nanos: self.nanos.saturating_sub(before.nanos) }
     }
 
-    /// Both together.
+    /// Merges `other` into this snapshot.
     pub fn add(&mut self, other: &Self) {
         for (count, more) in self.counts.iter_mut().zip(other.counts) {
             *count = count.saturating_add(more);
@@ -101,33 +101,32 @@ impl HistogramSnapshot {
     }
 }
 
-/// How long a disk takes, since its node opened it.
+/// A disk's metrics since its node opened it.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct DiskMetrics {
-    /// Which.
     pub target: TargetId,
-    /// Writes, each of all records that had arrived together.
+    /// Latency of batched record writes.
     pub writes: HistogramSnapshot,
-    /// Flushes, one after each write.
+    /// Latency of flushes, one per write.
     pub flushes: HistogramSnapshot,
-    /// Reads, each of all shards that were asked for together.
+    /// Latency of batched shard reads.
     pub reads: HistogramSnapshot,
-    /// Records and reads that wait for it now.
+    /// Number of queued records and reads.
     pub waiting: u64,
-    /// For how long it has been at the write, flush or read that it does now, milliseconds: what hangs has ended nothing that could be counted.
+    /// Age of the write, flush or read in progress, in milliseconds. A hung operation never appears in the histograms.
     pub busy_ms: u64,
-    /// Writes, flushes and reads that failed.
+    /// Number of failed writes, flushes and reads.
     pub errors: u64,
-    /// Segments that are yet to be read into its index, while that is rebuilt.
+    /// Segments still to be scanned during an index rebuild.
     pub unread_segments: u64,
 }
 
-/// How long a metadata replica takes, since it started.
+/// A metadata replica's metrics since it started.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct ReplicaMetrics {
-    /// Writes to its log, each of all entries that had arrived together, until they are flushed.
+    /// Latency of batched log writes, including the flush.
     pub flushes: HistogramSnapshot,
-    /// Commands of each group that it leads, until a majority has them.
+    /// Commit latency for each group that it leads.
     pub commits: Vec<(MetaGroupId, HistogramSnapshot)>,
 }
 

@@ -1,4 +1,4 @@
-//! What clients name and see: buckets, keys, ETags, checksums, headers.
+//! Client-visible S3 types: bucket names, keys, ETags, checksums and headers.
 
 use crate::limits::{BUCKET_NAME_BYTES_MAX, KEY_BYTES_MAX};
 use serde::{Deserialize, Serialize};
@@ -19,13 +19,13 @@ pub enum NameError {
     Key,
 }
 
-/// The name of a bucket, by the S3 rules.
+/// A bucket name that is valid by the S3 rules.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct BucketName(Arc<str>);
 
 impl BucketName {
-    /// Checks the name.
+    /// Validates a bucket name.
     pub fn new(name: &str) -> Result<Self, NameError> {
         let allowed =
             |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || matches!(byte, b'.' | b'-');
@@ -40,7 +40,6 @@ impl BucketName {
             && name.parse::<std::net::Ipv4Addr>().is_err();
         if valid { Ok(Self(name.into())) } else { Err(NameError::Bucket) }
     }
-    /// The name.
     pub fn as_str(&self) -> &str {
         &self.0
     }
@@ -52,11 +51,10 @@ impl BucketName {
 pub struct ObjectKey(Arc<str>);
 
 impl ObjectKey {
-    /// Checks the key.
+    /// Validates a key.
     pub fn new(key: &str) -> Result<Self, NameError> {
         if (1..=KEY_BYTES_MAX).contains(&key.len()) { Ok(Self(key.into())) } else { Err(NameError::Key) }
     }
-    /// The key.
     pub fn as_str(&self) -> &str {
         &self.0
     }
@@ -90,17 +88,16 @@ macro_rules! checked_name {
 checked_name!(BucketName);
 checked_name!(ObjectKey);
 
-/// An entity tag as S3 clients expect it: the MD5 of the bytes, or for a multipart object the MD5 of its parts' MD5s and their number.
+/// An S3 entity tag: the MD5 of the bytes or, for a multipart object, the MD5 of its parts' MD5s plus the part count.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct ETag {
-    /// 16 bytes of MD5.
     pub md5: [u8; 16],
-    /// The number of parts, for an object that was uploaded in parts.
+    /// The part count of a multipart object.
     pub parts: Option<u32>,
 }
 
 impl fmt::Display for ETag {
-    /// Without the quotes that HTTP puts around it.
+    /// Formats the tag without HTTP's quotes.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.md5.iter().try_for_each(|byte| write!(f, "{byte:02x}"))?;
         self.parts.map_or(Ok(()), |parts| write!(f, "-{parts}"))
@@ -112,7 +109,7 @@ impl fmt::Debug for ETag {
     }
 }
 
-/// The checksums that S3 knows beside MD5.
+/// S3's checksum algorithms other than MD5.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 pub enum ChecksumKind {
     /// CRC-32 (ISO-HDLC), 4 bytes.
@@ -128,7 +125,7 @@ pub enum ChecksumKind {
 }
 
 impl ChecksumKind {
-    /// Length of a value, bytes.
+    /// Returns the length of a checksum value in bytes.
     pub const fn bytes(self) -> usize {
         match self {
             Self::Crc32 | Self::Crc32c => 4,
@@ -139,28 +136,26 @@ impl ChecksumKind {
     }
 }
 
-/// A checksum of an object or a part, as the client sent it and it was verified, or as it was computed.
+/// A checksum of an object or part, either sent by the client and verified, or computed by the gateway.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Checksum {
-    /// Which.
     pub kind: ChecksumKind,
-    /// Big-endian, as S3 encodes it in base64.
+    /// Big-endian, the byte order that S3 encodes in base64.
     pub value: Vec<u8>,
-    /// The number of parts when this is a checksum of the parts' checksums (COMPOSITE); `None` when it is one of all bytes (`FULL_OBJECT`).
+    /// The part count of a `COMPOSITE` checksum; `None` for a `FULL_OBJECT` one.
     pub parts: Option<u32>,
 }
 
-/// What a client stored beside the bytes and gets back with them: lower-case names of standard headers
-/// (`content-type`, `cache-control`, …) and of user metadata (`x-amz-meta-…`), in the order they came.
+/// The headers stored with an object, in their original order and with lower-case names: standard headers (`content-type`, `cache-control`, …) and user metadata (`x-amz-meta-…`).
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Headers(pub Vec<(String, String)>);
 
 impl Headers {
-    /// The value of a header, by its lower-case name.
+    /// Looks up a header by its lower-case name.
     pub fn get(&self, name: &str) -> Option<&str> {
         self.0.iter().find(|(known, _)| known == name).map(|(_, value)| value.as_str())
     }
-    /// Names and values together, bytes: what `HEADERS_BYTES_MAX` bounds.
+    /// Returns the total bytes of names and values, which `HEADERS_BYTES_MAX` limits.
     pub fn bytes(&self) -> usize {
         self.0.iter().map(|(name, value)| name.len() + value.len()).sum()
     }

@@ -1,10 +1,10 @@
-//! The shard record: how a shard lies in a staging slot and, byte for byte the same, on a disk.
+//! The shard record: a shard's layout in a staging slot and, byte for byte, on disk.
 //!
 //! ```text
 //!      0  stamp, 64 bytes, written by the node that stores it
 //!         0 magic "10-4" | 4 version u16 | 6 zero u16 | 8 segment u64 | 16 sequence u64 | 24 record bytes u32 | 28 offset u32 | 32 zero [24] |
 //!         56 crc64
-//!     64  header, 64 bytes, written by whoever encoded the stripe
+//!     64  header, 64 bytes, written by the stripe's encoder
 //!         0 stripe id [16] | 16 index u8 | 17 version u8 | 18 zero u16 | 20 payload bytes u32 | 24 epoch u64 | 32 target u32 |
 //!         36 zero u32 | 40 digest [16] | 56 crc64
 //!    128  block table, 8 bytes for each CRC_BLOCK_BYTES of payload: CRC-64/NVME, little-endian
@@ -13,10 +13,7 @@
 //!         zeros up to a multiple of RECORD_ALIGN_BYTES
 //! ```
 //!
-//! All numbers are little-endian; a crc64 (CRC-64/NVME) covers the 56 bytes before it. The gateway leaves the stamp zero and
-//! writes header, table and payload as one RDMA WRITE; the node seals the slot, verifies, stamps and appends it as it stands.
-//! The digest is over the stripe's id, the index, the length and the block table, so it stays when a shard is copied to
-//! another target; header and stamp say where *this* copy belongs, so a misdirected or stale one gives itself away.
+//! All numbers are little-endian; each crc64 (CRC-64/NVME) covers the 56 bytes before it. The gateway leaves the stamp zeroed, and sends header, table and payload in one RDMA WRITE. The node seals the slot, verifies the record, stamps it, and appends it otherwise unchanged. The digest covers the stripe id, index, length and block table, so it stays the same when a shard is copied to another target. The header and stamp say where *this* copy belongs, which exposes misdirected and stale copies.
 
 use crate::codec::{DecodeError, FieldReader};
 use crate::limits::{
@@ -26,9 +23,9 @@ use crate::{Digest, Epoch, ShardIndex, StripeId, TargetId};
 
 /// Length of the node's stamp.
 pub const STAMP_BYTES: usize = 64;
-/// Where the block table begins.
+/// Offset of the block table.
 pub const TABLE_OFFSET: usize = 128;
-/// The longest record.
+/// Maximum size of a record.
 pub const RECORD_BYTES_MAX: usize = record_bytes(SHARD_BYTES_MAX);
 
 const STAMP_MAGIC: [u8; 4] = *b"10-4";
@@ -36,22 +33,20 @@ const VERSION: u8 = 1;
 const CRC_OFFSET: usize = 56;
 const DIGEST_CONTEXT: &str = "tenfour 2026 shard digest v1";
 
-/// Where the payload of a shard of so many bytes begins in its record.
+/// Returns the offset of the payload in a record with this payload size.
 pub const fn header_bytes(payload_bytes: usize) -> usize {
     (TABLE_OFFSET + 8 * payload_bytes.div_ceil(CRC_BLOCK_BYTES)).next_multiple_of(SHARD_ALIGN_BYTES)
 }
 
-/// The length of a whole record on disk.
+/// Returns the size of a whole record on disk.
 pub const fn record_bytes(payload_bytes: usize) -> usize {
     (header_bytes(payload_bytes) + payload_bytes).next_multiple_of(RECORD_ALIGN_BYTES)
 }
 
-/// What the encoder writes about a shard.
+/// The part of a record's metadata that the encoder writes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ShardHeader {
-    /// The stripe.
     pub stripe: StripeId,
-    /// Which of the 14.
     pub index: ShardIndex,
     /// Payload length.
     pub payload_bytes: u32,
@@ -66,17 +61,17 @@ pub struct ShardHeader {
 /// What a node writes in front of a record when it stores it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Stamp {
-    /// The life of the segment that holds it (a recycled segment has a new one).
+    /// The generation of the segment that holds the record. A recycled segment has a new one.
     pub segment: u64,
-    /// Counts up over all records of the target.
+    /// Increases over all records of the target.
     pub sequence: u64,
     /// Length of the whole record.
     pub record_bytes: u32,
-    /// Where in its segment the record begins.
+    /// Offset of the record in its segment.
     pub offset: u32,
 }
 
-/// The digest by which a shard is found: over stripe, index, payload length and the table of block CRCs.
+/// Computes the digest that identifies a shard, over its stripe, index, payload length and block CRCs.
 pub fn shard_digest(stripe: StripeId, index: ShardIndex, payload_bytes: u32, block_sums: &[u64]) -> Digest {
     let mut hasher = blake3::Hasher::new_derive_key(DIGEST_CONTEXT);
     hasher.update(&stripe.to_bytes());
@@ -89,10 +84,9 @@ pub fn shard_digest(stripe: StripeId, index: ShardIndex, payload_bytes: u32, blo
 }
 
 impl ShardHeader {
-    /// Writes stamp (zeros), header and block table into `out`, which is exactly [`header_bytes`] long.
+    /// Writes a zeroed stamp, the header and the block table into `out`, which must be exactly [`header_bytes`] long.
     ///
-    /// `crc64` is CRC-64/NVME, given by the caller, since this crate computes nothing over bulk data.
-    /// Returns `false`, with nothing promised about `out`, when the lengths do not fit each other.
+    /// `crc64` must be CRC-64/NVME; the caller supplies it because this crate has no bulk checksum code. Returns `false`, leaving `out` unspecified, if the lengths are inconsistent.
     #[must_use]
     pub fn write(&self, block_sums: &[u64], crc64: impl Fn(&[u8]) -> u64, out: &mut [u8]) -> bool {
         let payload = self.payload_bytes as usize;
@@ -116,7 +110,7 @@ impl ShardHeader {
         true
     }
 
-    /// Reads and checks the header of a record whose first bytes these are.
+    /// Parses and validates the header, given the start of a record.
     pub fn read(record: &[u8], crc64: impl Fn(&[u8]) -> u64) -> Result<Self, DecodeError> {
         const NAME: &str = "shard header";
         let malformed = DecodeError::Malformed { name: NAME };
@@ -143,7 +137,7 @@ impl ShardHeader {
         if valid { Ok(header) } else { Err(malformed) }
     }
 
-    /// The block table of a record whose first bytes these are, when it matches this header's digest.
+    /// Parses the block table, given the start of a record, and verifies it against this header's digest.
     pub fn read_table(&self, record: &[u8]) -> Result<Vec<u64>, DecodeError> {
         let malformed = DecodeError::Malformed { name: "shard block table" };
         let blocks = (self.payload_bytes as usize).div_ceil(CRC_BLOCK_BYTES);
@@ -162,7 +156,7 @@ impl ShardHeader {
 }
 
 impl Stamp {
-    /// Writes the stamp over the first bytes of a record; `false` when there are fewer than [`STAMP_BYTES`].
+    /// Writes the stamp at the start of a record. Returns `false` if `record` is shorter than [`STAMP_BYTES`].
     #[must_use]
     pub fn write(&self, crc64: impl Fn(&[u8]) -> u64, record: &mut [u8]) -> bool {
         let Some(dest) = record.first_chunk_mut::<STAMP_BYTES>() else { return false };
@@ -178,7 +172,7 @@ impl Stamp {
         true
     }
 
-    /// Reads the stamp of a record whose first bytes these are; an error for space that holds no record.
+    /// Parses the stamp, given the start of a record. Fails on space that holds no record.
     pub fn read(record: &[u8], crc64: impl Fn(&[u8]) -> u64) -> Result<Self, DecodeError> {
         const NAME: &str = "shard stamp";
         let malformed = DecodeError::Malformed { name: NAME };
@@ -201,14 +195,13 @@ impl Stamp {
         }
     }
 
-    /// Whether the record may have been written at this offset of its segment: a disk can put it elsewhere. Earlier versions left the offset zero,
-    /// where no record begins.
+    /// Whether the record can have been written at this segment offset; detects misdirected writes. Earlier versions stored offset 0, where no record starts, so that is always accepted.
     pub fn belongs_at(&self, offset: u32) -> bool {
         self.offset == offset || self.offset == 0
     }
 }
 
-/// Copies `bytes` to `out[at..]`; what does not fit is dropped, which the callers' fixed offsets rule out.
+/// Copies `bytes` to `out[at..]`, truncating if they do not fit. The callers' fixed offsets ensure that they do.
 fn put(out: &mut [u8], at: usize, bytes: &[u8]) {
     for (dest, byte) in out.iter_mut().skip(at).zip(bytes) {
         *dest = *byte;

@@ -1,22 +1,21 @@
-//! The name of a range of a peer's registered memory, as it travels in messages.
+//! The descriptor of a range of a peer's registered memory, as sent in messages.
 
 use serde::{Deserialize, Serialize};
 
-/// An exact range of a peer's registered memory and the key that opens it.
+/// An exact range of a peer's registered memory, and its access key.
 ///
-/// Whoever holds it can use it only over the connection it was granted on, in the one direction, until the grant ends.
+/// Valid only on the connection on which it was granted, for the granted direction, until the grant ends.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Remote {
-    /// Where the range begins, in the address space of the granting side.
+    /// Start of the range, in the granting side's address space.
     pub address: u64,
-    /// Its length, bytes.
     pub bytes: u32,
     /// The remote key: random, one per grant.
     pub key: u64,
 }
 
 impl Remote {
-    /// The part of the range from `offset` on, `bytes` long; `None` when it is not wholly inside.
+    /// Returns the subrange of length `bytes` at `offset`, or `None` if it is out of bounds.
     pub fn sub(self, offset: u32, bytes: u32) -> Option<Self> {
         let end = offset.checked_add(bytes)?;
         let address = self.address.checked_add(u64::from(offset))?;

@@ -1,19 +1,12 @@
-//! What a gateway (or a repairing node) and a node say to each other over the fabric.
+//! The shard service protocol between a gateway (or a repairing node) and a node, over the fabric.
 //!
-//! **Storing a shard** takes one round trip and no request message. The node grants staging slots; the client RDMA-WRITEs a
-//! record ([`crate::record`], without the padding at its end) to the beginning of one, with immediate data = the slot's number.
-//! The node revokes the grant, verifies, persists, and only then answers [`FromNode::Stored`] with the slot's next grant.
+//! **Storing a shard** takes one round trip and no request message. The node grants staging slots. The client RDMA-WRITEs a record ([`crate::record`], without its trailing padding) to the start of one, with the slot number as immediate data. The node revokes the grant, verifies and persists the record, and only then responds with [`FromNode::Stored`] and the slot's next grant.
 //!
-//! **Fetching** is one message: the node RDMA-WRITEs the blocks asked for into the range that the request grants, then
-//! answers [`FromNode::Fetched`] with the shard's block table, so that the client verifies against the digest it knows. What it asks for with
-//! [`ToNode::FetchUnverified`] only the client verifies. A shard that is lost is asked for with [`ToNode::Reconstruct`], and comes in the same way.
+//! **Fetching** takes one request. The node RDMA-WRITEs the requested blocks into the range that the request grants, then responds with [`FromNode::Fetched`] and the shard's block table, which the client verifies against the digest it knows. With [`ToNode::FetchUnverified`], only the client verifies the blocks. A lost shard is requested with [`ToNode::Reconstruct`], and delivered in the same way.
 //!
-//! **Listing** ([`ToNode::ListCopies`]) and fetching are all that is left when the metadata is lost: who restores it from the backups on the nodes' disks
-//! knows neither which node is where nor what it holds, and asks each for both ([`Hello::to_any_node`]). One node is enough to find the
-//! others ([`ToNode::Topology`]).
+//! **Listing** ([`ToNode::ListCopies`]) and fetching are enough to restore lost metadata from the backups on the nodes' disks. The restore does not know which node is at which address or what it holds, and asks each node for both ([`Hello::to_any_node`]). One node is enough to find the others ([`ToNode::Topology`]).
 //!
-//! The connection's private data is [`Hello`]; both directions are bounded by the fabric's largest SEND
-//! (16 KiB) and by the slots granted.
+//! The connection's private data is [`Hello`]. Traffic in both directions is bounded by the fabric's largest SEND (16 KiB) and by the slots granted.
 
 use crate::{
     ClusterId, Digest, Epoch, HostPort, NodeId, Remote, ShardIndex, StripeId, StripeRow, TargetId, Wire,
@@ -23,29 +16,29 @@ use std::collections::BTreeMap;
 
 /// Nodes are numbered from 1.
 const NO_NODE: NodeId = NodeId(0);
-/// Copies that one answer names, at most: they fit into one message.
+/// Maximum number of copies per response, so that it fits into one message.
 pub const COPIES_MAX: u16 = 320;
 /// Maximum bytes of an encoded [`Topology`] in one response, so that it fits into a message.
 pub const TOPOLOGY_CHUNK_BYTES: usize = 12 << 10;
 
-/// First words of a client, as the connection's private data.
+/// A client's greeting, sent as the connection's private data.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Hello {
-    /// The cluster it belongs to; another one is refused.
+    /// The client's cluster. The node rejects any other than its own.
     pub cluster: ClusterId,
-    /// The node it wants to speak to; a wrong one is refused, so that a reused address is noticed.
+    /// The node that the client expects. A mismatch is rejected, which detects reused addresses.
     pub node: NodeId,
-    /// Whether it will store shards. Who only fetches, as a repairing node does, is granted no slots and takes no staging memory.
+    /// Whether the client will store shards. A fetch-only client, such as a repairing node, gets no slots and uses no staging memory.
     pub will_store: bool,
 }
 
 impl Hello {
-    /// Of who restores the metadata, and no longer knows which node is where. The answer names the node.
+    /// Creates a hello for a metadata restore, which does not know the node's id. The response contains it.
     pub fn to_any_node(cluster: ClusterId) -> Self {
         Self { cluster, node: NO_NODE, will_store: false }
     }
 
-    /// Whether any node of the cluster may answer.
+    /// Whether any node of the cluster may accept this hello.
     pub fn accepts_any_node(&self) -> bool {
         self.node == NO_NODE && !self.will_store
     }
@@ -55,7 +48,7 @@ impl Wire for Hello {
     const NAME: &'static str = "shard service hello";
     const VERSION: u8 = 2;
 
-    /// Version 1 is the hello of those who store, version 2 the same of those who do not.
+    /// The version byte encodes `will_store`: 1 if it is set, and 2 if not.
     fn to_bytes(&self) -> Vec<u8> {
         let version = if self.will_store { 1 } else { 2 };
         postcard::to_extend(&(self.cluster, self.node), vec![version]).unwrap_or_default()
@@ -69,99 +62,90 @@ impl Wire for Hello {
     }
 }
 
-/// One shard, wherever it lies.
+/// Identifies a shard on a target.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub struct ShardRef {
-    /// The stripe.
     pub stripe: StripeId,
-    /// Which of the 14.
     pub index: ShardIndex,
     /// The target that should hold it.
     pub target: TargetId,
-    /// Its digest: another shard under the same name is not it.
+    /// Distinguishes different contents under the same stripe and index.
     pub digest: Digest,
 }
 
 /// A message to a node.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum ToNode {
-    /// Send me blocks of a shard.
+    /// Fetches blocks of a shard.
     Fetch {
-        /// Echoed in the answer.
+        /// Echoed in the response.
         request: u32,
-        /// Which shard.
         shard: ShardRef,
-        /// First payload byte wanted, a multiple of `CRC_BLOCK_BYTES`.
+        /// Offset in the payload; a multiple of `CRC_BLOCK_BYTES`.
         offset: u32,
-        /// Bytes wanted; up to the end of a block or of the payload.
+        /// Length of the range, which must end at a block boundary or at the end of the payload.
         bytes: u32,
-        /// Where to WRITE them: exactly `bytes` long.
+        /// Destination of the WRITE; exactly `bytes` long.
         into: Remote,
     },
-    /// Do you hold these shards whole? Reads and verifies each from the disk.
+    /// Reads these shards from disk and verifies them.
     Verify {
-        /// Echoed in the answer.
+        /// Echoed in the response.
         request: u32,
         /// At most 256.
         shards: Vec<ShardRef>,
     },
-    /// How are you?
+    /// Requests the status of the node's targets.
     Status {
-        /// Echoed in the answer.
+        /// Echoed in the response.
         request: u32,
     },
-    /// As `Fetch`, of a sender that says by which map it asks: a shard that has gone elsewhere since is told from one that is missing.
+    /// Like `Fetch`, with the sender's map epoch, so that the node can distinguish a moved shard from a missing one.
     FetchAtEpoch {
-        /// Of the sender's map.
+        /// Epoch of the sender's map.
         epoch: Epoch,
-        /// Echoed in the answer.
+        /// Echoed in the response.
         request: u32,
-        /// Which shard.
         shard: ShardRef,
-        /// First payload byte wanted, a multiple of `CRC_BLOCK_BYTES`.
+        /// Offset in the payload; a multiple of `CRC_BLOCK_BYTES`.
         offset: u32,
-        /// Bytes wanted; up to the end of a block or of the payload.
+        /// Length of the range, which must end at a block boundary or at the end of the payload.
         bytes: u32,
-        /// Where to WRITE them: exactly `bytes` long.
+        /// Destination of the WRITE; exactly `bytes` long.
         into: Remote,
     },
-    /// As `FetchAtEpoch`, of a sender that verifies the blocks: the node checks header and block table, and blocks only of a copy that it knows to be
-    /// damaged. Whose check fails has the node look at its copy with `Verify`.
+    /// Like `FetchAtEpoch`, but the sender verifies the blocks. The node checks the header and block table, and checks blocks only if the copy is marked damaged. If the sender's check fails, it sends `Verify` for the copy.
     FetchUnverified {
-        /// Of the sender's map.
+        /// Epoch of the sender's map.
         epoch: Epoch,
-        /// Echoed in the answer.
+        /// Echoed in the response.
         request: u32,
-        /// Which shard.
         shard: ShardRef,
-        /// First payload byte wanted, a multiple of `CRC_BLOCK_BYTES`.
+        /// Offset in the payload; a multiple of `CRC_BLOCK_BYTES`.
         offset: u32,
-        /// Bytes wanted; up to the end of a block or of the payload.
+        /// Length of the range, which must end at a block boundary or at the end of the payload.
         bytes: u32,
-        /// Where to WRITE them: exactly `bytes` long.
+        /// Destination of the WRITE; exactly `bytes` long.
         into: Remote,
     },
-    /// Which copies does a target hold? Asked when no metadata says so any more; nodes of earlier levels do not know it.
+    /// Lists the copies on a target. Used when the metadata is lost. Nodes of earlier levels do not support it.
     ListCopies {
-        /// Echoed in the answer.
+        /// Echoed in the response.
         request: u32,
-        /// The target.
         target: TargetId,
-        /// Those behind this one in the order of their names; `None`: from the first one on.
+        /// Start after this key, or at the first copy if `None`.
         after: Option<CopyKey>,
-        /// How many, at most; never more than [`COPIES_MAX`].
+        /// Maximum number of copies; capped at [`COPIES_MAX`].
         limit: u16,
     },
-    /// Compute a lost shard from ten others, and send it to me, whose target stores it. Answered as a fetch of the whole shard; a node that has no
-    /// memory for it now is `Overloaded`, and asked for others later.
+    /// Reconstructs a lost shard from ten others, for the sender to store. The response is that of a fetch of the whole shard. A node with no memory for it responds `Overloaded`, and can be asked again later.
     Reconstruct {
-        /// Echoed in the answer.
+        /// Echoed in the response.
         request: u32,
-        /// The stripe, as its index group has it.
+        /// The stripe's row from its index group.
         row: Box<StripeRow>,
-        /// Which of its shards.
         index: ShardIndex,
-        /// Where to WRITE it: exactly as long as it is.
+        /// Destination of the WRITE; exactly the shard's length.
         into: Remote,
     },
     /// Requests a chunk of the node's encoded [`Topology`]. Nodes older than level 4 close the connection.
@@ -180,53 +164,50 @@ impl Wire for ToNode {
 /// A message from a node.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum FromNode {
-    /// The slots that this connection may write to, sent once, first.
+    /// The connection's staging slots. Sent once, as the first message.
     Slots {
         /// Slot *i* is `slots[i]`.
         slots: Vec<Remote>,
         /// The node's epoch.
         epoch: Epoch,
     },
-    /// The record that was written to a slot is durable, or why it is not.
+    /// The outcome of storing the record that was written to a slot.
     Stored {
-        /// The slot.
         slot: u16,
-        /// Durable, or refused; a refused record left nothing behind.
+        /// `Ok` means durable. A rejected record leaves nothing behind.
         result: Result<(), ShardError>,
-        /// The slot's next grant: a credit. The old one is dead.
+        /// The slot's next grant, which acts as a flow control credit. The old grant is revoked.
         next: Remote,
     },
-    /// The blocks are in the client's memory, or why not.
+    /// Response to a fetch. On success, the blocks are already in the client's memory.
     Fetched {
-        /// Of the request.
+        /// Id of the request.
         request: u32,
-        /// The shard's payload length and block table, or what went wrong.
+        /// On success, the shard's payload length and block table.
         result: Result<ShardTable, ShardError>,
     },
-    /// For each shard asked about: there, whole, and with the right digest, or what is wrong.
+    /// Response to `Verify`. `Ok` means that the shard is present, intact and has the right digest.
     Verified {
-        /// Of the request.
+        /// Id of the request.
         request: u32,
-        /// In the order asked.
+        /// In request order.
         results: Vec<Result<(), ShardError>>,
     },
-    /// How the node is.
+    /// Response to `Status`.
     Status {
-        /// Of the request.
+        /// Id of the request.
         request: u32,
-        /// Its targets.
         targets: Vec<TargetStatus>,
     },
-    /// What a target holds, or why that cannot be said.
+    /// Response to `ListCopies`.
     Copies {
-        /// Of the request.
+        /// Id of the request.
         request: u32,
-        /// Some of it.
         result: Result<Copies, ShardError>,
     },
     /// A chunk of the node's encoded [`Topology`].
     Topology {
-        /// Of the request.
+        /// Id of the request.
         request: u32,
         /// Shorter than [`TOPOLOGY_CHUNK_BYTES`] only at the end. Empty at offset 0 if the node has no topology.
         chunk: Vec<u8>,
@@ -238,7 +219,7 @@ impl Wire for FromNode {
 }
 
 impl FromNode {
-    /// The number of the request that this answers, if it answers one.
+    /// Returns the id of the request, if this message is a response to one.
     pub fn request(&self) -> Option<u32> {
         match self {
             Self::Fetched { request, .. }
@@ -255,7 +236,7 @@ impl FromNode {
 /// be older than the cluster.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Topology {
-    /// When the node first saw this state, in milliseconds since 1970. Epochs cannot order topologies, because a restore rewinds them.
+    /// When the node first saw this state, in milliseconds since the Unix epoch. Map epochs cannot order topologies, because a restore rewinds them.
     pub changed_ms: u64,
     /// The advertised endpoints of each node.
     pub nodes: BTreeMap<NodeId, Vec<String>>,
@@ -267,66 +248,63 @@ impl Wire for Topology {
     const NAME: &'static str = "cluster topology";
 }
 
-/// The name of a copy: copies are put in order by it.
+/// The key that identifies and orders the copies on a target.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct CopyKey {
-    /// The stripe.
     pub stripe: StripeId,
-    /// Which of the 14.
     pub index: ShardIndex,
-    /// Its digest.
     pub digest: Digest,
 }
 
-/// Some of the copies of a target.
+/// One page of a target's copies.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Copies {
-    /// Their names, in order, and the lengths of their payloads. There may be none though others follow.
+    /// Keys in order, with their payload lengths. May be empty even if more follow.
     pub entries: Vec<(CopyKey, u32)>,
-    /// Behind which name others follow; `None` when these are the last.
+    /// Cursor for the next page; `None` on the last.
     pub next: Option<CopyKey>,
 }
 
-/// What a fetched range is verified against.
+/// The checksums that a fetched range is verified against.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ShardTable {
-    /// The shard's whole payload.
+    /// Length of the shard's whole payload.
     pub payload_bytes: u32,
-    /// CRC-64/NVME of every block of it.
+    /// CRC-64/NVME of each payload block.
     pub block_sums: Vec<u64>,
 }
 
 /// Why a shard could not be stored or fetched.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, thiserror::Error)]
 pub enum ShardError {
-    /// The record or request does not obey the protocol.
+    /// The record or request violates the protocol.
     #[error("malformed request")]
     Malformed,
-    /// What arrived is not what its header says.
+    /// The received data does not match its header.
     #[error("checksum mismatch on arrival")]
     ChecksumMismatch,
     /// The target is not on this node.
     #[error("no such disk on this node")]
     UnknownTarget,
-    /// The target was poisoned (failed flush, lost folder) or is being closed.
+    /// The target was poisoned (failed flush, lost directory) or is being closed.
     #[error("the disk is out of service")]
     TargetOut,
     /// No space on the target.
     #[error("the disk is full")]
     TargetFull,
-    /// No shard of that name and digest here.
+    /// The target has no shard with this stripe, index and digest.
     #[error("not found")]
     NotFound,
-    /// Found, but what the disk returned is damaged.
+    /// The shard exists, but failed verification when read from disk.
     #[error("damaged on disk")]
     Damaged,
     /// The disk returned an error.
     #[error("disk error")]
     Disk,
-    /// Too much at once; try again or elsewhere.
+    /// The node is overloaded; retry later or elsewhere.
     #[error("overloaded")]
     Overloaded,
-    /// What was asked for was moved after the sender's map: a newer one says where to. Not an error of the node, and nothing was stored.
+    /// The slot has moved since the sender's map, so the sender must fetch a newer one. This is not a node failure, and nothing was stored.
     #[error("the sender's cluster map is stale")]
     StaleEpoch,
 }
@@ -334,17 +312,16 @@ pub enum ShardError {
 /// One target as `tenfour status` shows it.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct TargetStatus {
-    /// Which.
     pub target: TargetId,
     /// In service, not poisoned.
     pub healthy: bool,
-    /// Shards stored.
+    /// Number of shards stored.
     pub shards: u64,
-    /// Bytes in records.
+    /// Bytes used by records.
     pub used_bytes: u64,
-    /// Bytes that shards may take in all, as much as its disk has room for now.
+    /// Total bytes available for shards, limited by the disk's current free space.
     pub capacity_bytes: u64,
-    /// Flushes (`fdatasync`) since the start; a group commit counts once.
+    /// Number of flushes (`fdatasync`) since startup; a group commit counts once.
     pub flushes: u64,
 }
 

@@ -65,7 +65,7 @@ impl<K, V> Slot<K, V> {
     }
 }
 
-/// The position of the slot that has `key`, if any has it.
+/// Returns the position of the only slot that can contain `key`.
 fn position<K: Borrow<Q>, V, Q: Ord + ?Sized>(slots: &[Slot<K, V>], key: &Q) -> usize {
     slots.partition_point(|slot| K::borrow(&slot.key) <= key).saturating_sub(1)
 }

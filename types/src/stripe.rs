@@ -1,13 +1,12 @@
-//! A row of the stripe table: where a stripe's 14 shards are, and how each is recognised.
+//! Rows of the stripe table: the locations and digests of a stripe's 14 shards.
 
 use crate::limits::{SHARD_ALIGN_BYTES, SHARD_BYTES_MIN, TOTAL_SHARDS};
 use crate::{Digest, Epoch, GroupId, ShardIndex, StripeId, TargetId, Wire};
 use serde::{Deserialize, Serialize};
 
-/// A shard that could not go to the target of its row.
+/// The location of a shard that is not on its home target.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Override {
-    /// Which shard.
     pub index: ShardIndex,
     /// The target that holds it.
     pub target: TargetId,
@@ -16,28 +15,27 @@ pub struct Override {
 /// One row of the stripe table.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct StripeRow {
-    /// The stripe.
     pub id: StripeId,
-    /// Its placement group: shard *i* is on the group's target *i*, unless an override says otherwise.
+    /// The placement group. Shard *i* is on the group's target *i*, unless it has an override.
     pub group: GroupId,
-    /// The epoch of the map by which it was written.
+    /// The map epoch at which the stripe was written.
     pub epoch: Epoch,
-    /// Object bytes in it, 1 to 10 × `SHARD_BYTES_MAX`; the rest of the data shards is zero.
+    /// Bytes of object data, from 1 to 10 × `SHARD_BYTES_MAX`. The rest of the data shards is zero padding.
     pub data_bytes: u32,
     /// Bytes that manifests refer to.
     pub live_bytes: u32,
     /// The digest of each shard.
     pub digests: [Digest; TOTAL_SHARDS],
-    /// The shards that are elsewhere.
+    /// The shards that are not on their home targets.
     pub overrides: Vec<Override>,
 }
 
 impl StripeRow {
-    /// Payload of each of the 14 shards, bytes.
+    /// Returns the payload size of each of the 14 shards.
     pub fn shard_bytes(&self) -> usize {
         shard_bytes(self.data_bytes as usize)
     }
-    /// Where an override puts a shard.
+    /// Returns the target of the shard's override, if it has one.
     pub fn override_for(&self, index: ShardIndex) -> Option<TargetId> {
         self.overrides.iter().find(|entry| entry.index == index).map(|entry| entry.target)
     }
@@ -47,8 +45,7 @@ impl Wire for StripeRow {
     const NAME: &'static str = "stripe row";
 }
 
-/// Payload of each shard of a stripe with so many object bytes: a tenth, rounded up to whole cache lines, at least
-/// `SHARD_BYTES_MIN`.
+/// Returns the shard payload size for a stripe of `data_bytes`: a tenth, rounded up to whole cache lines, and at least `SHARD_BYTES_MIN`.
 pub fn shard_bytes(data_bytes: usize) -> usize {
     data_bytes.div_ceil(crate::limits::DATA_SHARDS).next_multiple_of(SHARD_ALIGN_BYTES).max(SHARD_BYTES_MIN)
 }

@@ -1,12 +1,8 @@
-//! How patient this process is: one factor for every time that stands for "so slow may a healthy machine be".
+//! A process-wide scale factor for all durations that depend on the machine's speed.
 //!
-//! Deadlines, timeouts, hedges and heartbeats are written down as on an ordinary machine, and pass through [`Scaled::scaled`] where
-//! they are used. On an emulated or crowded machine a factor above 1 makes everything wait longer, together and in proportion, so
-//! that a slow machine is slow and not taken for broken. What a peer must never exceed for other reasons (the lifetime of a
-//! signature or a grant) and pauses that only save work are not scaled.
+//! Deadlines, timeouts, hedge delays and heartbeat intervals are specified for a typical machine, and pass through [`Scaled::scaled`] where they are used. On an emulated or overloaded machine, a factor above 1 lengthens them all in proportion, so that slowness is not mistaken for failure. Limits that exist for other reasons (the lifetime of a signature or a grant) and delays that only save work are not scaled.
 //!
-//! The factor belongs to the process, as the speed of the machine does: it is set once, from its configuration, before anything
-//! waits. Members of one cluster should have the same one: a heartbeat is only in time beside the patience of who expects it.
+//! The factor is set once from the configuration, before any timer starts. All members of a cluster should use the same factor, since the sender's heartbeat interval must fit the receiver's timeout.
 
 use std::fmt;
 use std::str::FromStr;
@@ -21,7 +17,6 @@ static FACTOR_BITS: AtomicU64 = AtomicU64::new(1f64.to_bits());
 #[serde(try_from = "f64", into = "f64")]
 pub struct TimeScale(f64);
 
-/// A factor that no machine needs.
 #[derive(Clone, PartialEq, Debug, Error)]
 #[error(
     "invalid timeout scale {input}: must be between 0.1 and 1000 (1 for a typical machine, more for a slow one)"
@@ -31,17 +26,17 @@ pub struct TimeScaleError {
 }
 
 impl TimeScale {
-    /// From now on every time of this process is multiplied by it.
+    /// Sets the factor that [`Scaled::scaled`] applies throughout this process.
     pub fn set_for_process(self) {
         FACTOR_BITS.store(self.0.to_bits(), Ordering::Relaxed);
     }
 
-    /// What this process multiplies its times by.
+    /// Returns this process's factor.
     pub fn current() -> Self {
         Self(f64::from_bits(FACTOR_BITS.load(Ordering::Relaxed)))
     }
 
-    /// This time on such a machine.
+    /// Multiplies `time` by this factor.
     pub fn apply(self, time: Duration) -> Duration {
         if self == Self::default() { time } else { time.mul_f64(self.0) }
     }
@@ -85,9 +80,9 @@ impl fmt::Display for TimeScale {
     }
 }
 
-/// A time that depends on how fast the machine is.
+/// A duration that depends on the machine's speed.
 pub trait Scaled {
-    /// This time on the machine that the process runs on.
+    /// Returns the duration multiplied by the process's factor.
     #[must_use]
     fn scaled(self) -> Duration;
 }
@@ -115,7 +110,7 @@ mod tests {
         assert_eq!(TimeScale::default().apply(Duration::MAX), Duration::MAX);
     }
 
-    /// The only test of this crate's binary that reads or sets the factor of the process.
+    /// Must remain the only test in this binary that reads or sets the process's factor.
     #[test]
     fn factor_is_process_wide() {
         assert_eq!(Duration::from_secs(3).scaled(), Duration::from_secs(3));

@@ -1,39 +1,39 @@
-//! Versions of an object: how clients name them, and what is kept beside the bytes of each and may change.
+//! Object versions: their ids, and the mutable attributes stored alongside each manifest.
 
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use thiserror::Error;
 
-/// Whether a bucket keeps what is overwritten and deleted.
+/// A bucket's versioning state.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub enum Versioning {
-    /// It was never enabled: each key has one version at most, the null version.
+    /// Versioning was never enabled: each key has at most one version, the null version.
     #[default]
     Off,
-    /// Each PUT adds a version, and a DELETE a marker.
+    /// Each PUT adds a version, and each DELETE a delete marker.
     Enabled,
-    /// PUT and DELETE replace the null version; the others stay.
+    /// PUT and DELETE replace the null version; other versions are kept.
     Suspended,
 }
 
-/// A version among those of its key. Clients see 32 hexadecimal digits, or `null` for the version that was written while the bucket kept none.
+/// Identifies a version of a key. Clients see 32 hexadecimal digits, or `null` for the version written while versioning was not enabled.
 ///
-/// Invariant: the newer of two has the higher `order`, and a key has one null version at most.
+/// Invariant: newer versions have a higher `order`, and a key has at most one null version.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize)]
 pub struct VersionId {
-    /// Rises with each version of the key.
+    /// Increases with each version of the key.
     pub order: u64,
-    /// Random, so that nobody can guess the whole; 0 for the null version.
+    /// Random, to make ids unguessable; 0 for the null version.
     pub nonce: u64,
 }
 
 impl VersionId {
-    /// Whether it is the null version.
+    /// Returns whether this is the null version.
     pub const fn is_null(self) -> bool {
         self.nonce == 0
     }
 
-    /// All digits, also of a null version: where a listing goes on.
+    /// Formats the id as a listing marker: all 32 digits, even for the null version.
     pub fn to_marker(self) -> String {
         format!("{:016x}{:016x}", self.order, self.nonce)
     }
@@ -47,16 +47,14 @@ impl fmt::Display for VersionId {
 
 const NULL: &str = "null";
 
-/// A version as a client names it.
+/// A version id as given by a client.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum VersionRef {
-    /// The null version, whichever it is.
+    /// The key's null version, whatever its `order`.
     Null,
-    /// This one.
     Id(VersionId),
 }
 
-/// What no version is called.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
 #[error("a version id must be `null` or an id from an earlier response")]
 pub struct VersionIdError;
@@ -75,102 +73,100 @@ impl std::str::FromStr for VersionRef {
     }
 }
 
-/// What belongs to a version beside its manifest. It may grow at its end: what was stored without a field has it empty.
+/// The attributes of a version, stored alongside its manifest. New fields may be appended; they are empty in older records.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Attributes {
-    /// Which version it is. Of one that was stored before there were any: the oldest, and null.
+    /// An object stored before versioning was supported is the null version, with the lowest order.
     pub id: VersionId,
-    /// It says that the object was deleted, and has no bytes.
+    /// Whether this is a delete marker, which has no data.
     pub is_marker: bool,
-    /// When a newer version took its place, milliseconds since 1970; 0 for the current one.
+    /// When the version became noncurrent, in milliseconds since the Unix epoch; 0 for the current version.
     pub replaced_ms: u64,
-    /// Its tags, in the order in which they were given.
+    /// Object tags, in the order in which the client sent them.
     pub tags: Vec<(String, String)>,
-    /// Until when it cannot be deleted.
+    /// Object Lock retention.
     pub retention: Option<Retention>,
-    /// It cannot be deleted until somebody says otherwise.
+    /// Prevents deletion until the hold is removed.
     pub legal_hold: bool,
-    /// The storage class that its client chose.
+    /// The storage class that the client requested.
     pub storage_class: Option<String>,
-    /// Somebody has said whether it is held.
+    /// Whether a legal hold status, on or off, was ever set.
     pub hold_was_set: bool,
-    /// To whom it belongs and who else may use it, where that is not the bucket's owner alone.
+    /// Owner and ACL. `None` means that the bucket's owner owns the version, with no other grants.
     pub access: Option<Box<VersionAccess>>,
-    /// How its bytes are encrypted; `None`: not at all.
+    /// `None` if the data is not encrypted.
     pub encryption: Option<Box<Encryption>>,
 }
 
-/// How a version's bytes are encrypted.
+/// The server-side encryption parameters of a version.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Encryption {
-    /// Who has the key that wraps the data key.
     pub kind: EncryptionKind,
-    /// The data key, wrapped.
+    /// The wrapped data key.
     pub data_key: Vec<u8>,
-    /// The id of the key that wraps it; empty where the client has it.
+    /// The id of the wrapping key; empty for SSE-C.
     pub key_id: String,
-    /// The context that a client gave with SSE-KMS, as the JSON that it sent.
+    /// The SSE-KMS encryption context, as the JSON that the client sent.
     pub context: Option<String>,
-    /// The bucket's setting `BucketKeyEnabled`, as clients are told it.
+    /// The `BucketKeyEnabled` setting, as reported to clients.
     pub bucket_key: bool,
 }
 
-/// Who has the key that wraps a data key.
+/// The source of the key that wraps a data key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum EncryptionKind {
     /// The cluster (SSE-S3).
     S3,
-    /// A key service, or the cluster's keyring, by a key that the client named (SSE-KMS).
+    /// A key that the client named, held by a key service or in the cluster's keyring (SSE-KMS).
     Kms,
-    /// The client, who sends it with each request (SSE-C).
+    /// A key that the client sends with each request (SSE-C).
     Customer,
 }
 
-/// To whom a version belongs, and who else may use it.
+/// The owner and ACL of a version.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct VersionAccess {
-    /// The access key of its owner; `None`: the bucket's owner.
+    /// The owner's access key; `None` for the bucket's owner.
     pub owner: Option<String>,
-    /// The grants of its access control list, as text; `None`: its owner has full control, and nobody else is named.
+    /// The ACL grants, as text. `None` means full control for the owner, and no other grants.
     pub grants: Option<String>,
 }
 
-/// Until when a version cannot be deleted.
+/// An Object Lock retention period, during which a version cannot be deleted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Retention {
-    /// Who may shorten it.
     pub mode: RetentionMode,
-    /// Milliseconds since 1970.
+    /// End of the period, in milliseconds since the Unix epoch.
     pub until_ms: u64,
 }
 
-/// Who may shorten a retention.
+/// Determines who may shorten a retention period.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum RetentionMode {
-    /// Users with a right of its own, when they ask for that.
+    /// Users with the bypass permission may shorten it, if they request the bypass.
     Governance,
-    /// Nobody.
+    /// No user may shorten it.
     Compliance,
 }
 
 impl Attributes {
-    /// Says to whom it belongs, and who else may use it.
+    /// Sets the owner and ACL grants.
     pub fn set_access(&mut self, owner: Option<String>, grants: Option<String>) {
         let access = VersionAccess { owner, grants };
         self.access = (access != VersionAccess::default()).then(|| Box::new(access));
     }
 
-    /// The access key of whom it belongs to, where that is not the bucket's owner.
+    /// Returns the owner's access key, or `None` for the bucket's owner.
     pub fn owner(&self) -> Option<&str> {
         self.access.as_ref()?.owner.as_deref()
     }
 
-    /// The grants of its access control list, as text.
+    /// Returns the ACL grants, as text.
     pub fn grants(&self) -> Option<&str> {
         self.access.as_ref()?.grants.as_deref()
     }
 
-    /// Whether the version may be deleted at a time, by someone who bypasses governance or not.
+    /// Returns whether the version may be deleted at `now_ms`. `bypass` overrides governance-mode retention.
     pub fn is_deletable(&self, now_ms: u64, bypass: bool) -> bool {
         let allows_delete = |retention: Retention| {
             retention.until_ms <= now_ms || (bypass && retention.mode == RetentionMode::Governance)
@@ -178,7 +174,7 @@ impl Attributes {
         !self.legal_hold && self.retention.is_none_or(allows_delete)
     }
 
-    /// Whether a retention may take the place of the one that is there.
+    /// Returns whether `new` may replace the current retention.
     pub fn can_change_retention(&self, new: Option<Retention>, now_ms: u64, bypass: bool) -> bool {
         let Some(old) = self.retention.filter(|old| old.until_ms > now_ms) else { return true };
         let is_no_weaker = new.is_some_and(|new| {

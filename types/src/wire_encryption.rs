@@ -1,6 +1,6 @@
-//! Whether this process encrypts what it sends to others over TCP.
+//! The setting for encrypting this process's TCP connections to other processes.
 //!
-//! It belongs to the process, as [`crate::TimeScale`] does: it is set once, from its configuration, before anybody connects.
+//! Like [`crate::TimeScale`], it is process-wide, and set once from the configuration before any connection is made.
 
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -10,34 +10,32 @@ use thiserror::Error;
 
 static PROCESS_MODE: AtomicU8 = AtomicU8::new(0);
 
-/// What an operator asks for.
+/// The configured mode of encryption in transit.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum WireEncryption {
-    /// Between hosts, where the peer can; on one host when the peer wants it.
+    /// Encrypts between hosts if the peer supports it, and within a host if the peer asks for it.
     #[default]
     Auto,
-    /// On one host too. A peer that speaks plain text is refused.
+    /// Encrypts even within a host, and rejects peers that support only plain text.
     Always,
-    /// Never. A peer that asks for `always` refuses this process.
+    /// Never encrypts. Peers set to `always` reject this process.
     Never,
 }
 
-/// None of the three.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 #[error("invalid encryption mode {0:?}: must be auto, always or never")]
 pub struct WireEncryptionError(String);
 
 impl WireEncryption {
-    /// All of them.
     const ALL: [Self; 3] = [Self::Auto, Self::Always, Self::Never];
 
-    /// From now on connections of this process are made so, unless said otherwise for them.
+    /// Makes this the default mode for the process's future connections.
     pub fn set_for_process(self) {
         PROCESS_MODE.store(self as u8, Ordering::Relaxed);
     }
 
-    /// That of this process.
+    /// Returns this process's mode.
     pub fn of_process() -> Self {
         let set = PROCESS_MODE.load(Ordering::Relaxed);
         Self::ALL.into_iter().find(|each| *each as u8 == set).unwrap_or_default()

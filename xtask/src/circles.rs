@@ -1,15 +1,14 @@
-//! No circles of imports: of the modules that stand side by side in a folder, none uses another one that leads back to it.
+//! Checks that there are no import cycles between sibling modules.
 //!
-//! A module stands for all that is below it. What a module and its own children take from each other is not looked at, and neither are unit
-//! tests. It is a textual check: paths that begin with `crate`, `self`, `super` or a child's name are followed, also through `pub use`.
+//! A module includes all its descendants. Imports between a module and its own children are ignored, as are unit tests. The check is textual: it follows paths that start with `crate`, `self`, `super` or a child's name, including through `pub use`.
 
 use crate::source::{files, split};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// It stands where the operating system does, in which everything calls everything.
+/// The simulated kernel is exempt: as in a real one, everything calls everything.
 const EXCLUDED: &[&str] = &["chaos/sim/kernel"];
 
-/// A module by its path in the crate: empty for the crate itself.
+/// A module's path within its crate; empty for the crate root.
 type Module = Vec<String>;
 
 /// The modules of one crate, and what each uses and re-exports.
@@ -54,7 +53,7 @@ impl Modules {
         self.uses.contains_key(path)
     }
 
-    /// The module that a path leads to from `module`; `None` when it leads out of the crate.
+    /// Resolves `path`, as used in `module`, to a module. Returns `None` if it leaves the crate.
     fn resolve(&self, module: &[String], path: &[String], depth: usize) -> Option<Module> {
         let above = path.iter().take_while(|part| *part == "super").count();
         let (mut at, mut rest) = match path.first()?.as_str() {
@@ -78,9 +77,9 @@ impl Modules {
         exported.filter(|_| depth < 8).and_then(|path| self.resolve(&at, path, depth + 1)).or(Some(at))
     }
 
-    /// Circles of modules that stand side by side, each with the modules that hold it together.
+    /// Returns the imports that form cycles between sibling modules.
     fn cycles(&self) -> Vec<String> {
-        // For each folder: which of its modules uses which, and by what.
+        // For each parent module: which child uses which sibling, and through which import.
         let mut dirs: BTreeMap<Module, BTreeMap<String, BTreeMap<String, String>>> = BTreeMap::new();
         for (from, uses) in &self.uses {
             for to in uses.iter().filter_map(|path| self.resolve(from, path, 0)) {
@@ -103,7 +102,7 @@ impl Modules {
     }
 }
 
-/// Whether `from` uses `to`, itself or through others.
+/// Whether `from` uses `to`, directly or transitively.
 fn is_reachable(users: &BTreeMap<String, BTreeMap<String, String>>, from: &str, to: &str) -> bool {
     let (mut seen, mut open) = (BTreeSet::new(), vec![from]);
     while let Some(next) = open.pop() {
@@ -126,7 +125,7 @@ fn without_unit_tests(code: &str) -> &str {
     end.map_or(code, |(at, _)| &code[..at])
 }
 
-/// Where the word `use` of a statement stands.
+/// Returns the position of the `use` keyword in a statement.
 fn find_use(statement: &str) -> Option<usize> {
     statement.match_indices("use ").map(|(at, _)| at).find(|&at| {
         let before = statement[..at].chars().next_back();
@@ -134,7 +133,7 @@ fn find_use(statement: &str) -> Option<usize> {
     })
 }
 
-/// The paths that a `use` names, each with the name that it gives.
+/// Flattens a `use` tree into paths, each with the name that it binds.
 fn leaves(tree: &str) -> Vec<(Vec<String>, String)> {
     let tree = tree.trim();
     let Some((head, inner)) = tree.split_once('{') else {
@@ -163,7 +162,7 @@ fn leaves(tree: &str) -> Vec<(Vec<String>, String)> {
     items.flat_map(|chunk| leaves(&format!("{}{}", head.trim(), chunk.trim()))).collect()
 }
 
-/// Paths in the code itself that begin with `crate`, `self` or `super`.
+/// Returns the inline paths that start with `crate`, `self` or `super`.
 fn inline_paths(code: &str) -> Vec<Vec<String>> {
     let words = code.split(|next: char| !next.is_alphanumeric() && next != '_' && next != ':');
     let paths =
@@ -171,7 +170,7 @@ fn inline_paths(code: &str) -> Vec<Vec<String>> {
     paths.map(|path| path.split("::").map(str::to_owned).collect()).collect()
 }
 
-/// The crates of the workspace, by the folders of their sources.
+/// Returns the workspace's crates, keyed by directory.
 fn crates() -> BTreeMap<String, Modules> {
     let mut crates: BTreeMap<String, Modules> = BTreeMap::new();
     for (path, text) in files("rs") {

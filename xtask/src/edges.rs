@@ -1,7 +1,6 @@
-//! The one-way edges between the crates of the workspace, and the few outside crates that only one room may know.
+//! Enforces the allowed dependencies between workspace crates, and restricts some external crates to certain users.
 //!
-//! `docs/ARCHITECTURE.md` tells why. Development dependencies are not looked at: a test may compare a crate with anything.
-//! An edge that is missing from the table is an error, and so is a crate that the table does not know.
+//! `docs/ARCHITECTURE.md` gives the reasons. Dev-dependencies are ignored, since a test may compare a crate with anything. A dependency or crate that is missing from the table is an error.
 
 use serde::Deserialize;
 use std::collections::BTreeSet;
@@ -42,7 +41,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str)] = &[
     ("xtask", ""),
 ];
 
-/// Outside crates, and the only crates of the workspace that may depend on them.
+/// External crates, and the only workspace crates that may depend on them.
 const RESTRICTED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("openraft", &["metadata"]),
     ("sled", &["metadata"]),
@@ -58,7 +57,7 @@ const RESTRICTED_DEPENDENCIES: &[(&str, &[&str])] = &[
 const WITHOUT_TOKIO: &[&str] =
     &["types", "access", "encryption", "erasure", "placement", "console", "gpu", "sim-kernel"];
 
-/// What `cargo metadata` tells.
+/// The output of `cargo metadata`.
 #[derive(Deserialize)]
 struct Metadata {
     packages: Vec<Package>,
@@ -73,7 +72,7 @@ struct Package {
 #[derive(Deserialize)]
 struct Dependency {
     name: String,
-    /// None of a normal one.
+    /// `None` for a normal dependency.
     kind: Option<String>,
 }
 
@@ -84,7 +83,7 @@ struct Edge {
     to: String,
 }
 
-/// Every edge that the tables do not allow, as a sentence.
+/// Returns a message for every dependency that the tables do not allow.
 fn violations(edges: &[Edge]) -> Vec<String> {
     let known = |name: &str| ALLOWED_DEPENDENCIES.iter().any(|(known, _)| *known == name);
     let mut found = Vec::new();

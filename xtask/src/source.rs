@@ -1,4 +1,4 @@
-//! The sources of the workspace, as the rules of the house read them: files by their ending, and code without comments and literals.
+//! Source access for the lint tests: finds workspace files by extension, and separates code from comments and literals.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -7,7 +7,7 @@ pub fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the workspace's folder").to_path_buf()
 }
 
-/// Every file of the workspace with this ending: its path from the root, and its text.
+/// Returns the root-relative path and the text of every workspace file with this extension.
 pub fn files(extension_name: &str) -> Vec<(String, String)> {
     let mut found = Vec::new();
     let mut dirs = vec![root()];
@@ -16,7 +16,7 @@ pub fn files(extension_name: &str) -> Vec<(String, String)> {
             fs::read_dir(&dir).expect("a readable folder").map(|entry| entry.expect("an entry").path())
         {
             let name = entry.file_name().unwrap_or_default().to_string_lossy().into_owned();
-            // What is built lies in a `target` beside a manifest; a room of that name lies in a `src`. npm has a folder of its own.
+            // Skip build output: `node_modules`, and `target` unless it is a module inside `src`.
             let is_built = name == "node_modules" || (name == "target" && !dir.ends_with("src"));
             if entry.is_dir() && !is_built && !name.starts_with('.') && !name.starts_with("tenfour-data") {
                 dirs.push(entry);
@@ -30,7 +30,7 @@ pub fn files(extension_name: &str) -> Vec<(String, String)> {
     found
 }
 
-/// A file's code without comments and literals, and its comments without the code.
+/// Splits a file into its code, without comments and literals, and its comments.
 pub fn split(text: &str) -> (String, String) {
     let (mut code, mut comments) = (String::new(), String::new());
     let mut rest = text;
@@ -59,7 +59,7 @@ pub fn split(text: &str) -> (String, String) {
     (code, comments)
 }
 
-/// The length of the string or character literal that the text begins with, if it does.
+/// Returns the length of the string or character literal at the start of `text`, if there is one.
 fn literal_len(text: &str, before: &str) -> Option<usize> {
     let in_word = before.chars().next_back().is_some_and(|last| last.is_alphanumeric() || last == '_');
     if text.starts_with('"') {
@@ -80,7 +80,7 @@ fn literal_len(text: &str, before: &str) -> Option<usize> {
     (first == '\\' || second == '\'').then(|| quoted_len(text, '\''))
 }
 
-/// The length of a quoted piece with backslash escapes.
+/// Returns the length of a quoted literal that may contain backslash escapes.
 fn quoted_len(text: &str, quote: char) -> usize {
     let mut escaped = false;
     for (at, next) in text.char_indices().skip(1) {

@@ -1,14 +1,13 @@
-//! Rules of the house that a machine can check in the text of every Rust file, and of every document.
+//! Repository-wide lint rules for Rust files and documents.
 //!
-//! It is a textual check: in Rust it strips comments and literals and looks at words, and it does not expand macros. What clippy can
-//! say (`unwrap`, undocumented `unsafe` blocks, `todo!`) is clippy's business.
+//! The checks are textual: they strip comments and literals from Rust and match words, without expanding macros. Rules that clippy can enforce (`unwrap`, undocumented `unsafe` blocks, `todo!`) are left to clippy.
 
 use crate::source::{files, root, split};
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// The only places with `unsafe` code, and what for.
+/// The only places where `unsafe` code is allowed, with the reasons.
 const UNSAFE_ALLOWED: &[(&str, &str)] = &[
     ("rdma/src/verbs", "libibverbs"),
     ("rdma/src/shm", "mapped memory of other processes"),
@@ -20,14 +19,14 @@ const UNSAFE_ALLOWED: &[(&str, &str)] = &[
     ("node/src/disk", "io_uring, O_DIRECT buffers"),
     ("chaos/sim/kernel/src", "kernel emulation: system calls, their pointer arguments, registers"),
 ];
-/// Marks of work that somebody meant to do later; it belongs into the tracker.
+/// Markers of deferred work, which belongs in the issue tracker instead.
 const TODO_MARKERS: &[&str] = &["TODO", "FIXME", "XXX", "HACK"];
 
 fn has_word(text: &str, word: &str) -> bool {
     text.split(|next: char| !next.is_alphanumeric() && next != '_').any(|found| found == word)
 }
 
-/// What is wrong with a file, as sentences.
+/// Returns a message for each rule that the file violates.
 fn problems(path: &str, text: &str) -> Vec<String> {
     let (code, comments) = split(text);
     let mut found = Vec::new();
@@ -51,8 +50,7 @@ fn problems(path: &str, text: &str) -> Vec<String> {
     found
 }
 
-/// The paths that a document names: targets of relative links, from the document's folder, and `quoted/paths` that begin
-/// with a folder of the workspace, from the root.
+/// Returns the paths that a document references: relative link targets, resolved from the document's directory, and `quoted/paths` that start with a crate directory, resolved from the root.
 fn referenced_paths(document: &str, text: &str) -> Vec<PathBuf> {
     let dir = root().join(document).parent().map(Path::to_path_buf).unwrap_or_default();
     let links = text.split("](").skip(1).filter_map(|tail| tail.split([')', '#', ' ']).next());
@@ -86,7 +84,7 @@ fn paths_in_documents_exist() {
     );
 }
 
-/// The names of what a folder holds, without the ending.
+/// Returns the names of a directory's entries, without extensions.
 fn stems(dir: &str) -> BTreeSet<String> {
     let entries = fs::read_dir(root().join(dir)).expect("a readable directory");
     let stem = |path: PathBuf| path.file_stem().map(|stem| stem.to_string_lossy().into_owned());

@@ -1,4 +1,4 @@
-//! The account's alias, and the identity providers that it trusts.
+//! The account alias and the account's OpenID Connect providers.
 
 use super::Directory;
 use super::changes::{Changes, CreationInfo};
@@ -7,16 +7,15 @@ use super::error::IamError;
 use super::names::check_tags;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Most identity providers.
+/// Maximum number of identity providers.
 const PROVIDERS_MAX: usize = 100;
-/// Most audiences of one.
+/// Maximum number of client ids (audiences) per provider.
 const CLIENT_IDS_MAX: usize = 100;
-/// Most thumbprints of one.
+/// Maximum number of thumbprints per provider.
 const THUMBPRINTS_MAX: usize = 5;
-/// Longest issuer or audience, characters.
+/// Maximum length of an issuer URL or client id, in characters.
 const TEXT_MAX: usize = 255;
 
-/// Checks what is said of a provider.
 fn validate_provider(provider: &OidcProvider) -> Result<(), IamError> {
     let is_digest = |text: &String| text.len() == 40 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
     let is_audience = |text: &String| (1..=TEXT_MAX).contains(&text.chars().count());
@@ -35,7 +34,7 @@ fn validate_provider(provider: &OidcProvider) -> Result<(), IamError> {
     check_tags(&provider.tags)
 }
 
-/// The name of an issuer: its address without scheme and last slash.
+/// Returns the issuer URL without its scheme and trailing slash.
 fn issuer_name(url: &str) -> Result<&str, IamError> {
     let name = url.strip_prefix("https://").or_else(|| url.strip_prefix("http://"));
     let name = name.map(|name| name.strip_suffix('/').unwrap_or(name)).unwrap_or_default();
@@ -48,12 +47,11 @@ fn issuer_name(url: &str) -> Result<&str, IamError> {
 }
 
 impl Directory {
-    /// The account's alias.
     pub fn alias(&self) -> Option<&str> {
         self.account.alias.as_deref()
     }
 
-    /// Gives the account an alias, or takes it away.
+    /// Sets or removes the account alias.
     pub fn set_alias(&self, alias: Option<&str>) -> Result<Changes, IamError> {
         let is_plain = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
         if alias.is_some_and(|alias| !(3..=63).contains(&alias.len()) || !alias.bytes().all(is_plain)) {
@@ -63,13 +61,13 @@ impl Directory {
         Changes::put(&Account { alias: alias.map(str::to_owned) })
     }
 
-    /// The identity provider of an ARN.
+    /// Looks up an identity provider by ARN.
     pub fn provider(&self, arn: &str) -> Result<&OidcProvider, IamError> {
         let missing = || IamError::NoSuchEntity(format!("OpenIDConnect Provider not found for arn {arn}"));
         self.providers().find(|provider| provider.arn() == arn).ok_or_else(missing)
     }
 
-    /// Trusts a provider's tokens.
+    /// Registers an identity provider whose tokens the account trusts.
     pub fn create_provider(
         &self,
         url: &str,
@@ -98,7 +96,7 @@ impl Directory {
         Ok((Changes::put(&provider)?, provider))
     }
 
-    /// Changes audiences, thumbprints or tags of a provider.
+    /// Changes the client ids, thumbprints or tags of a provider.
     pub fn update_provider(
         &self,
         arn: &str,
@@ -110,7 +108,6 @@ impl Directory {
         Changes::put(&provider)
     }
 
-    /// Trusts a provider no longer.
     pub fn delete_provider(&self, arn: &str) -> Result<Changes, IamError> {
         Ok(Changes::remove(self.provider(arn)?))
     }

@@ -1,48 +1,45 @@
-//! What becomes of documents and access keys: decided here, done elsewhere, all of it or nothing.
+//! Changes to IAM documents and access keys. They are computed here, and the caller commits them atomically.
 
 use super::documents::{Document, key};
 use super::error::IamError;
 
-/// Changes that belong together.
+/// A set of changes to commit atomically.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Changes {
     /// Documents by name; `None` removes one.
     pub documents: Vec<(String, Option<String>)>,
-    /// Access keys, and what becomes of them.
+    /// Changes by access key.
     pub keys: Vec<(String, KeyChange)>,
 }
 
-/// What becomes of an access key.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum KeyChange {
-    /// It is made, for the user of this name.
+    /// Creates the key for the named user.
     Create(String),
-    /// It is taken or refused from now on.
     SetEnabled(bool),
-    /// Its user has this name now.
+    /// Records the new name of the key's user.
     Rename(String),
-    /// It goes.
     Remove,
-    /// It is disabled and its secret destroyed. The record stays, because the key is its user's owner id.
+    /// Disables the key and destroys its secret. The record stays, because the key is its user's owner id.
     Retire,
 }
 
-/// When something was made, and what makes it unique.
+/// Creation time and unique id of a new entity.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct CreationInfo {
-    /// Seconds since 1970.
+    /// Seconds since the Unix epoch.
     pub now_s: u64,
     /// Random letters and digits.
     pub id: String,
 }
 
 impl Changes {
-    /// One document that is new, or another than before.
+    /// Creates or replaces one document.
     pub(super) fn put<D: Document>(document: &D) -> Result<Self, IamError> {
         Self::default().and_put(document)
     }
 
-    /// One that goes.
+    /// Removes one document.
     pub(super) fn remove<D: Document>(document: &D) -> Self {
         Self::default().and_remove::<D>(document.name())
     }

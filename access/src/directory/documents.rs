@@ -1,6 +1,6 @@
-//! Who there is, as it is kept: a JSON document for each user, group, role, managed policy and identity provider.
+//! The stored form of IAM entities: one JSON document per user, group, role, managed policy and identity provider.
 //!
-//! Fields may be added; what an older document lacks is empty.
+//! Fields may be added; those missing from an older document default to empty.
 
 use crate::ACCOUNT;
 use crate::policy::PrincipalIds;
@@ -8,58 +8,56 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// What has a document of its own.
+/// An entity that is stored as its own document.
 pub trait Document: Serialize + DeserializeOwned {
-    /// What its document's name begins with.
+    /// Prefix of the document's key.
     const KIND: &'static str;
 
-    /// Its name; letters of either case are the same.
+    /// The entity's name, which is case-insensitive.
     fn name(&self) -> &str;
 
-    /// As ARNs begin their last part.
+    /// The resource type in the entity's ARN.
     fn resource() -> &'static str {
         Self::KIND
     }
 
-    /// Empty, or between slashes.
+    /// The IAM path, which starts and ends with a slash.
     fn path(&self) -> &str {
         "/"
     }
 
-    /// Its ARN.
     fn arn(&self) -> String {
         format!("arn:aws:iam::{ACCOUNT}:{}{}{}", Self::resource(), self.path(), self.name())
     }
 }
 
-/// The name of a document.
+/// Returns the key under which the named entity's document is stored.
 pub fn key<D: Document>(name: &str) -> String {
     format!("{}/{}", D::KIND, name.to_ascii_lowercase())
 }
 
-/// What policies somebody has.
+/// The policies of a user, group or role.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct PolicySet {
-    /// Its own, by name.
+    /// Inline policies by name.
     pub inline: BTreeMap<String, String>,
-    /// ARNs of managed ones.
+    /// ARNs of attached managed policies.
     pub attached: BTreeSet<String>,
 }
 
-/// Who it is, or what.
+/// Fields common to users, groups, roles and managed policies.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Entity {
-    /// As it was written when it was made.
+    /// The name in its original case.
     pub name: String,
-    /// `/`, or more between slashes.
+    /// The IAM path, which starts and ends with a slash.
     pub path: String,
-    /// Unique for ever: another one of the same name has another.
+    /// Never reused: an entity recreated with the same name gets a new id.
     pub id: String,
-    /// When it was made, seconds since 1970; 0 when nobody knows.
+    /// Creation time in seconds since the Unix epoch; 0 if unknown.
     pub created_s: u64,
-    /// What people wrote on it.
     pub tags: BTreeMap<String, String>,
 }
 
@@ -69,32 +67,25 @@ impl Entity {
     }
 }
 
-/// A user.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct User {
-    /// Who it is.
     pub entity: Entity,
-    /// Its policies.
     pub rights: PolicySet,
-    /// The ARN of the policy that says what those can allow at most.
+    /// ARN of the permissions boundary.
     pub boundary: Option<String>,
-    /// The names of its groups, in lower case.
+    /// Names of the user's groups, in lower case.
     pub groups: BTreeSet<String>,
-    /// Its access keys, and when they were made, seconds since 1970.
+    /// Access keys and their creation times, in seconds since the Unix epoch.
     pub keys: BTreeMap<String, u64>,
-    /// Its owner id, if it is a user of `tenfour admin user add`: its first access key, even after that key is deleted. Buckets, quotas, ACLs
-    /// and `CanonicalUser` refer to it.
+    /// The owner id of a user created by `tenfour admin user add`: its first access key, even after that key is deleted. Buckets, quotas, ACLs and `CanonicalUser` refer to it.
     pub owner: Option<String>,
 }
 
-/// A group of users.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Group {
-    /// What it is.
     pub entity: Entity,
-    /// Its policies.
     pub rights: PolicySet,
 }
 
@@ -102,20 +93,17 @@ pub struct Group {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Role {
-    /// What it is.
     pub entity: Entity,
-    /// For people.
     pub description: Option<String>,
-    /// Who may assume it: a policy.
+    /// The trust policy, which says who may assume the role.
     pub trust: String,
     /// The principals of `trust`. Empty if an earlier release stored it: they are then matched by ARN.
     #[serde(skip_serializing_if = "PrincipalIds::is_empty")]
     pub trust_ids: PrincipalIds,
-    /// Longest session, seconds.
+    /// Maximum session duration in seconds.
     pub session_s_max: u32,
-    /// Its policies.
     pub rights: PolicySet,
-    /// The ARN of the policy that says what those can allow at most.
+    /// ARN of the permissions boundary.
     pub boundary: Option<String>,
 }
 
@@ -123,30 +111,27 @@ pub struct Role {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ManagedPolicy {
-    /// What it is.
     pub entity: Entity,
-    /// For people.
     pub description: Option<String>,
-    /// When it was changed last, seconds since 1970.
+    /// Time of the last update, in seconds since the Unix epoch.
     pub updated_s: u64,
-    /// By their numbers.
+    /// Versions by number.
     pub versions: BTreeMap<u32, PolicyVersion>,
-    /// The number of the one that is in force.
+    /// Number of the version in effect.
     pub default: u32,
-    /// The number that the next one gets.
+    /// Number to assign to the next version.
     pub next: u32,
-    /// It is part of this program, and has no document.
+    /// Built-in policies are compiled into the binary and have no stored document.
     #[serde(skip)]
     pub is_builtin: bool,
 }
 
-/// One of them.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct PolicyVersion {
-    /// The policy.
+    /// The JSON policy document.
     pub text: String,
-    /// When it was made, seconds since 1970.
+    /// Creation time in seconds since the Unix epoch.
     pub created_s: u64,
 }
 
@@ -154,25 +139,23 @@ pub struct PolicyVersion {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct OidcProvider {
-    /// The issuer without its scheme, such as `login.example.org/realms/lab`: the name that policies know it by.
+    /// The issuer without its scheme, such as `login.example.org/realms/lab`. Policies refer to the provider by this name.
     pub name: String,
-    /// The issuer, as tokens name it.
+    /// The issuer as it appears in tokens.
     pub url: String,
-    /// Audiences that its tokens may be for.
+    /// Accepted token audiences.
     pub client_ids: BTreeSet<String>,
-    /// SHA-1 digests of the certificates that its server may show, in hexadecimal digits.
+    /// Hex SHA-1 digests of the certificates that the provider's server may present.
     pub thumbprints: BTreeSet<String>,
-    /// When it was made, seconds since 1970.
+    /// Creation time in seconds since the Unix epoch.
     pub created_s: u64,
-    /// What people wrote on it.
     pub tags: BTreeMap<String, String>,
 }
 
-/// What is known of the account.
+/// Account-wide settings.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Account {
-    /// Another name of it.
     pub alias: Option<String>,
 }
 
@@ -236,7 +219,7 @@ impl Document for Account {
 }
 
 impl ManagedPolicy {
-    /// The text that is in force.
+    /// Returns the document of the default version.
     pub fn text(&self) -> &str {
         self.versions.get(&self.default).map_or("", |version| version.text.as_str())
     }

@@ -1,39 +1,35 @@
-//! Why a change of users, groups, roles or policies is refused, in Amazon's words where it has some.
+//! Errors of IAM operations, with Amazon's messages where they exist.
 
 use crate::PolicyError;
 use thiserror::Error;
 
-/// Why nothing was changed, or nothing found.
+/// Why an IAM operation failed. The variants are named after Amazon's error codes.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum IamError {
-    /// There is none such.
     #[error("{0}")]
     NoSuchEntity(String),
-    /// There is one already.
     #[error("{0}")]
     EntityAlreadyExists(String),
-    /// Others need it, or it has something that has to go first.
+    /// The entity is in use, or has dependents that must be removed first.
     #[error("{0}")]
     DeleteConflict(String),
-    /// There are as many as there may be.
     #[error("{0}")]
     LimitExceeded(String),
-    /// A policy is not one.
     #[error("{0}")]
     MalformedPolicyDocument(String),
-    /// Amazon's own policies and root stay as they are.
+    /// Built-in policies and root cannot be modified.
     #[error("{0}")]
     AccessDenied(String),
-    /// What was given contradicts itself, or what there is.
+    /// The input contradicts itself or the current state.
     #[error("{0}")]
     InvalidInput(String),
-    /// A value is not what its name takes.
+    /// A parameter has an invalid value.
     #[error("{0}")]
     ValidationError(String),
 }
 
 impl IamError {
-    /// Amazon's code.
+    /// Returns Amazon's error code.
     pub fn code(&self) -> &'static str {
         match self {
             Self::NoSuchEntity(_) => "NoSuchEntity",
@@ -47,7 +43,7 @@ impl IamError {
         }
     }
 
-    /// Its HTTP status.
+    /// Returns the HTTP status code.
     pub fn status(&self) -> u16 {
         match self {
             Self::NoSuchEntity(_) => 404,
@@ -57,7 +53,7 @@ impl IamError {
         }
     }
 
-    /// `what` has as many `quota` as it may have.
+    /// Returns the error for exceeding the named quota.
     pub(super) fn quota(quota: &str, limit: usize) -> Self {
         Self::LimitExceeded(format!("Cannot exceed quota for {quota}: {limit}"))
     }

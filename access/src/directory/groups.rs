@@ -1,4 +1,4 @@
-//! Groups. Who is in one is known by its users.
+//! IAM group operations. Membership is stored in the users' documents.
 
 use super::Directory;
 use super::changes::{Changes, CreationInfo};
@@ -8,25 +8,21 @@ use super::names::{self, LONG_NAME_MAX};
 use super::users::EntitySpec;
 
 impl Directory {
-    /// A group.
     pub fn group(&self, name: &str) -> Result<&Group, IamError> {
         let entry = self.groups.get(&name.to_ascii_lowercase());
         let missing = || IamError::NoSuchEntity(format!("The group with name {name} cannot be found."));
         entry.map(|entry| &entry.document).ok_or_else(missing)
     }
 
-    /// Who is in a group.
     pub fn members<'a>(&'a self, group: &Group) -> impl Iterator<Item = &'a User> {
         let members = self.indexes.members.get(&group.entity.name.to_ascii_lowercase());
         members.filter_map(|name| self.users.get(name)).map(|entry| &entry.document)
     }
 
-    /// The groups of a user.
     pub fn groups_of<'a>(&'a self, user: &'a User) -> impl Iterator<Item = &'a Group> {
         user.groups.iter().filter_map(|name| self.group(name).ok())
     }
 
-    /// Makes a group.
     pub fn create_group(
         &self,
         spec: EntitySpec<'_>,
@@ -45,7 +41,7 @@ impl Directory {
         Ok(())
     }
 
-    /// Gives a group another name or path.
+    /// Changes a group's name or path.
     pub fn update_group(
         &self,
         name: &str,
@@ -77,7 +73,7 @@ impl Directory {
         Ok(changes)
     }
 
-    /// Removes a group that has nothing left.
+    /// Deletes a group. Fails if it still has members or policies.
     pub fn delete_group(&self, name: &str) -> Result<Changes, IamError> {
         let group = self.group(name)?;
         let prerequisite = if self.members(group).next().is_some() {

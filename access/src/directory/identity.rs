@@ -1,4 +1,4 @@
-//! What decisions need to know of who asks: its policies, read once.
+//! Resolves a requester to its principal and parsed policies, and caches the result.
 
 use super::documents::{Document as _, PolicySet, User};
 use super::error::IamError;
@@ -10,28 +10,26 @@ use crate::{ACCOUNT, NamedPolicy, Policy, Principal, PrincipalKind, Session};
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex, PoisonError};
 
-/// Most sessions whose identities are kept. When there are more, all are made anew.
+/// Maximum number of cached session identities. The cache is cleared when it is full.
 const SESSIONS_MAX: usize = 10_000;
-/// In place of a policy that cannot be read: nobody knows what it denies.
+/// Replaces a policy that cannot be parsed, since it might have denied anything.
 const DENY_ALL_POLICY: &str = r#"{"Version":"2012-10-17","Statement":{"Sid":"CannotBeRead","Effect":"Deny","Action":"*","Resource":"*"}}"#;
 
 /// Allows nothing, and denies nothing.
 const EMPTY_POLICY: &str =
     r#"{"Version":"2012-10-17","Statement":{"Effect":"Deny","NotAction":"*","Resource":"*"}}"#;
 
-/// What decisions need to know of who asks.
+/// A requester's principal and policies, as needed for authorization.
 #[derive(Clone, Debug)]
 pub struct Identity {
-    /// Who it is.
     pub principal: Principal,
-    /// Its policies, with those of its groups.
+    /// The identity policies, including those of the user's groups.
     pub policies: Vec<Arc<NamedPolicy>>,
-    /// What those can allow at most.
+    /// The permissions boundary.
     pub boundary: Option<Arc<NamedPolicy>>,
-    /// What a session can do at most.
+    /// The session policies.
     pub session: Vec<Arc<NamedPolicy>>,
-    /// The access key by which buckets name it as their owner. Users of IAM have none: their buckets are root's, as on Amazon's S3 they are the
-    /// account's.
+    /// The access key under which this identity owns buckets. IAM users have none: their buckets belong to root, as on Amazon S3 they belong to the account.
     pub owner: Option<String>,
 }
 
@@ -41,7 +39,7 @@ impl Identity {
         Self { principal, policies: Vec::new(), boundary: None, session: Vec::new(), owner }
     }
 
-    /// That of the administrator, by this access key.
+    /// Returns the root identity for this access key.
     pub(super) fn root(access_key: &str) -> Self {
         Self::new(Principal {
             kind: PrincipalKind::Root,
@@ -67,7 +65,7 @@ impl Identity {
     }
 }
 
-/// Identities of sessions, as long as the directory is in use.
+/// Caches session identities for the lifetime of the directory.
 #[derive(Debug, Default)]
 pub(super) struct SessionCache(Mutex<HashMap<String, (Session, Arc<Identity>)>>);
 
@@ -93,14 +91,14 @@ impl SessionCache {
     }
 }
 
-/// A policy as decisions know it; one that denies everything where it cannot be read.
+/// Parses an identity policy. An unparsable one is replaced by a policy that denies everything.
 fn compile_policy(name: String, text: &str) -> Option<Arc<NamedPolicy>> {
     let policy = Policy::parse_identity(text).or_else(|_| Policy::parse_identity(DENY_ALL_POLICY)).ok()?;
     Some(Arc::new(NamedPolicy { name, policy }))
 }
 
 impl Directory {
-    /// Who a user or somebody in a role is, with its policies. Groups are nobody.
+    /// Returns the identity of a user, or of a session of a role. Fails for groups, which are not principals.
     pub fn identity(&self, holder: PolicyHolder<'_>) -> Result<Arc<Identity>, IamError> {
         let found = match holder {
             PolicyHolder::User(name) => {
@@ -119,7 +117,7 @@ impl Directory {
         found.ok_or_else(|| IamError::InvalidInput("The entity's policies cannot be parsed.".to_owned()))
     }
 
-    /// Who a user is, by its name in lower case.
+    /// Returns the identity of a user. `user` must be in lower case.
     pub(super) fn identity_by_name(&self, user: &str) -> Option<Arc<Identity>> {
         let entry = self.users.get(user)?;
         entry.compiled.get_or_init(&self.generation, || self.user_identity(&entry.document).map(Arc::new))
@@ -137,7 +135,7 @@ impl Directory {
         Some(Identity { policies, boundary, ..Identity::user(user) })
     }
 
-    /// What people wrote on a user, or on the role that somebody is in. A federated user inherits its issuer's tags.
+    /// Returns the tags of a user or of an assumed role. A federated user inherits its issuer's tags.
     pub fn tags_of(&self, principal: &Principal) -> Option<&BTreeMap<String, String>> {
         let principal = principal.issuer.as_deref().unwrap_or(principal);
         let role = principal.role.as_ref().and_then(|arn| arn.rsplit('/').next());
@@ -149,7 +147,7 @@ impl Directory {
         Some(&entity.tags)
     }
 
-    /// Who a session is; `None` when its user, role or a part of its policies is not there any more.
+    /// Returns the identity of a session, or `None` if its user, its role or one of its policies no longer exists.
     pub(super) fn session_identity(&self, session: &Session) -> Option<Identity> {
         let subject = match &session.of {
             SessionSubject::User { access_key, .. } => (*self.identity_for_key(access_key)?).clone(),
@@ -183,7 +181,7 @@ impl Directory {
 
     fn role_identity(&self, role: &str, id: &str, session: &str) -> Option<Identity> {
         let Entry { document, compiled } = self.roles.get(&role.to_ascii_lowercase())?;
-        // One that was made again is another.
+        // A role recreated with the same name is a different role.
         if document.entity.id != id {
             return None;
         }
@@ -217,7 +215,7 @@ impl Directory {
         inline.chain(attached).collect()
     }
 
-    /// None, or what it says; `None` when that cannot be known.
+    /// Returns `Some(None)` if there is no boundary, and `None` if it cannot be resolved.
     #[expect(clippy::option_option, reason = "distinguishes no boundary from an unparsable one")]
     fn compile_boundary(&self, arn: Option<&str>) -> Option<Option<Arc<NamedPolicy>>> {
         match arn {

@@ -13,7 +13,7 @@ impl Relation {
         self.0.set((from.to_owned(), to.to_owned()), is_related.then_some(()));
     }
 
-    /// What `from` is related to, in order.
+    /// Returns the values related to `from`, in sorted order.
     pub(super) fn get(&self, from: &str) -> impl Iterator<Item = &String> + use<'_> {
         let from = from.to_owned();
         let pairs = self.0.range((from.clone(), String::new())..);
@@ -36,7 +36,7 @@ pub(super) struct Indexes {
     pub(super) unreadable: SharedMap<String, ()>,
     /// From a group to its users.
     pub(super) members: Relation,
-    /// By the ARN of a managed policy: how often it is attached, and how often it is a boundary.
+    /// Attachment count and boundary count of each managed policy, by ARN.
     pub(super) uses: SharedMap<String, (usize, usize)>,
 }
 

@@ -1,6 +1,6 @@
-//! Access keys: whose they are, and what may become of them.
+//! Access keys: their holders, and operations on them.
 //!
-//! A key that no document has is that of a user of `tenfour admin user add`, who gets a document when something is changed of it.
+//! A key that no document lists belongs to a user created by `tenfour admin user add`. Such a user gets a document when it is first modified.
 
 use super::changes::{Changes, CreationInfo, KeyChange};
 use super::documents::{Entity, User};
@@ -12,17 +12,15 @@ use super::{Credential, Directory, KeyHolder};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// Most access keys of a user.
+/// Maximum number of access keys per user.
 pub const KEYS_MAX: usize = 2;
 
-/// An access key, as lists show it.
+/// An access key as shown in listings.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct KeyView<'a> {
-    /// The access key.
     pub access_key: &'a str,
-    /// A disabled one is refused.
     pub is_enabled: bool,
-    /// When it was made, seconds since 1970; 0 when nobody knows.
+    /// Creation time in seconds since the Unix epoch; 0 if unknown.
     pub created_s: u64,
 }
 
@@ -32,14 +30,14 @@ impl User {
         self.owner.as_deref() == Some(access_key) && !self.keys.contains_key(access_key)
     }
 
-    /// Its access keys, and the retired one if there is one.
+    /// Returns the user's access keys, including the retired one, if any.
     pub fn key_records(&self) -> impl Iterator<Item = &String> {
         self.keys.keys().chain(self.owner.iter().filter(|owner| self.has_retired(owner)))
     }
 }
 
 impl Directory {
-    /// Finds out who holds each key. `keys` are sorted, and include all that compete for a name with one of them.
+    /// Resolves the holder of each key. `keys` must be sorted, and include every key that competes for a name with one of them.
     pub(super) fn add_keys(&mut self, keys: &[Credential<'_>], indexes: &Indexes) {
         let mut names: BTreeMap<String, usize> = BTreeMap::new();
         for key in keys.iter().filter(|key| indexes.is_unlisted(key)) {
@@ -53,7 +51,7 @@ impl Directory {
             } else if let Some(name) = indexes.listed_by.get(key.access_key).last() {
                 Some(name.clone())
             } else if indexes.unreadable.contains_key(&name) {
-                // Nobody knows what this user may do.
+                // The user's document is unparsable, so its permissions are unknown.
                 continue;
             } else {
                 let is_unique = names.get(&name) == Some(&1) && !self.users.contains_key(&name);
@@ -70,7 +68,7 @@ impl Directory {
         }
     }
 
-    /// A user who has no document.
+    /// Adds an implicit user (one without a document), and returns its key in `users`.
     fn add_implicit_user(&mut self, name: &str, access_key: &str) -> String {
         let entity = Entity {
             name: name.to_owned(),
@@ -82,7 +80,7 @@ impl Directory {
         let user = User { entity, keys, owner: Some(access_key.to_owned()), ..User::default() };
         let mut entry_key = name.to_ascii_lowercase();
         if self.users.contains_key(&entry_key) {
-            // Two access keys may differ in the case of their letters alone. The upper case keeps any other name from matching this one.
+            // Two access keys may differ only in case. The upper-case `KEY` keeps any other name from matching this entry.
             entry_key = format!("{entry_key}/KEY/{access_key}");
         }
         self.users.insert(entry_key.clone(), user.into());
@@ -90,7 +88,7 @@ impl Directory {
         entry_key
     }
 
-    /// Who holds a key, unless root does; the name as it was written.
+    /// Returns the user that holds a key, or `None` for root's keys and unknown keys.
     pub fn holder_of(&self, access_key: &str) -> Option<&User> {
         let key_holder = self.keys.get(access_key)?;
         self.users.get(key_holder.user.as_ref()?).map(|entry| &entry.document)
@@ -106,7 +104,6 @@ impl Directory {
         user.key_records().map(String::as_str).filter(|key| self.keys.contains_key(*key))
     }
 
-    /// The access keys of a user.
     pub fn keys_of<'a>(&'a self, user: &'a User) -> impl Iterator<Item = KeyView<'a>> {
         user.keys.iter().filter_map(|(access_key, created_s)| {
             let is_enabled = self.keys.get(access_key)?.is_enabled;
@@ -114,12 +111,11 @@ impl Directory {
         })
     }
 
-    /// The access keys of root.
     pub fn root_keys(&self) -> impl Iterator<Item = KeyView<'_>> {
         self.roots.keys().map(|access_key| KeyView { access_key, is_enabled: true, created_s: 0 })
     }
 
-    /// Gives a user another access key.
+    /// Adds an access key to a user.
     pub fn create_key(
         &self,
         user: &str,
@@ -139,7 +135,7 @@ impl Directory {
         Ok(Changes::put(&user)?.and_key(access_key, KeyChange::Create(user.entity.name.clone())))
     }
 
-    /// Takes an access key, or refuses it.
+    /// Enables or disables an access key.
     pub fn enable_key(&self, user: &str, access_key: &str, is_enabled: bool) -> Result<Changes, IamError> {
         self.user_with_key(user, access_key)?;
         Ok(Changes::default().and_key(access_key, KeyChange::SetEnabled(is_enabled)))
@@ -168,7 +164,6 @@ impl Directory {
     }
 }
 
-/// Nobody has it.
 pub fn no_such_key(access_key: &str) -> IamError {
     IamError::NoSuchEntity(format!("The Access Key with id {access_key} cannot be found."))
 }

@@ -1,7 +1,6 @@
-//! Who there is: users with their keys, groups and policies, roles, and whose tokens count.
+//! The IAM directory: users, access keys, groups, policies, roles and identity providers.
 //!
-//! A directory is made of one version of the cluster's access keys and documents, and never changes: a change is decided over it
-//! ([`Changes`]), and done where both are kept. The next version shares all that did not change. Policies are parsed on first use.
+//! A directory is an immutable snapshot of the cluster's access keys and IAM documents. Operations on it return [`Changes`], which the caller commits to the metadata service. The next snapshot shares everything that did not change. Policies are parsed on first use.
 
 mod account;
 mod changes;
@@ -40,20 +39,18 @@ use indexes::Indexes;
 use std::sync::{Arc, PoisonError, RwLock};
 use tenfour_types::SharedMap;
 
-/// An access key and who holds it, as the cluster knows it.
+/// An access key record from the cluster's metadata.
 #[derive(Clone, Copy, Debug)]
 pub struct Credential<'a> {
-    /// The access key.
     pub access_key: &'a str,
-    /// For people; of a user of IAM, its name.
+    /// For an IAM user's key, the user's name.
     pub display_name: &'a str,
-    /// A disabled one is refused.
     pub is_enabled: bool,
-    /// The administrator's.
+    /// Whether the key belongs to the administrator.
     pub is_root: bool,
 }
 
-/// A document, and what was made of it when it was first needed.
+/// A document and its lazily compiled form.
 #[derive(Debug)]
 struct Entry<D, C> {
     document: D,
@@ -63,7 +60,7 @@ struct Entry<D, C> {
 /// Identifies a directory by the address of its allocation.
 type Generation = Arc<()>;
 
-/// A value that may depend on other documents. Entries are shared between directories, so it is only valid for the one that computed it.
+/// A cached value that may depend on other documents. Entries are shared between directories, so it is valid only for the directory that computed it.
 #[derive(Debug)]
 struct Compiled<C>(RwLock<Option<(Generation, C)>>);
 
@@ -87,13 +84,12 @@ impl<D, C> From<D> for Entry<D, C> {
     }
 }
 
-/// By names in lower case.
+/// Entries keyed by lower-case name.
 type Entries<D, C> = SharedMap<String, Entry<D, C>>;
 
-/// A managed policy.
 type PolicyEntry = Entry<ManagedPolicy, Option<Arc<NamedPolicy>>>;
 
-/// Everybody.
+/// An immutable snapshot of all identities in the cluster.
 #[derive(Debug, Default)]
 pub struct Directory {
     users: Entries<User, Option<Arc<Identity>>>,
@@ -109,16 +105,16 @@ pub struct Directory {
     sessions: SessionCache,
 }
 
-/// Who holds an access key.
+/// The holder and state of an access key.
 #[derive(Debug)]
 struct KeyHolder {
-    /// The name in lower case; `None` for root.
+    /// The user's name in lower case; `None` for root.
     user: Option<String>,
     is_enabled: bool,
 }
 
 impl Directory {
-    /// Who holds an access key that is enabled.
+    /// Returns the identity of an access key, or `None` if the key is unknown or disabled.
     pub fn identity_for_key(&self, access_key: &str) -> Option<Arc<Identity>> {
         let key_holder = self.keys.get(access_key).filter(|key_holder| key_holder.is_enabled)?;
         match &key_holder.user {
@@ -127,27 +123,27 @@ impl Directory {
         }
     }
 
-    /// Whose a session is, if that one is still there and did not revoke it.
+    /// Returns the identity of a session, or `None` if its subject no longer exists or has revoked it.
     pub fn identity_for_session(&self, session: &Session) -> Option<Arc<Identity>> {
         self.sessions.get_or_insert_with(session, || self.session_identity(session))
     }
 
-    /// The users, by their names.
+    /// Returns the users in name order.
     pub fn users(&self) -> impl Iterator<Item = &User> {
         self.users.values().map(|entry| &entry.document)
     }
 
-    /// The groups, by their names.
+    /// Returns the groups in name order.
     pub fn groups(&self) -> impl Iterator<Item = &Group> {
         self.groups.values().map(|entry| &entry.document)
     }
 
-    /// The roles, by their names.
+    /// Returns the roles in name order.
     pub fn roles(&self) -> impl Iterator<Item = &Role> {
         self.roles.values().map(|entry| &entry.document)
     }
 
-    /// The identity providers, by their names.
+    /// Returns the identity providers in name order.
     pub fn providers(&self) -> impl Iterator<Item = &OidcProvider> {
         self.providers.values()
     }

@@ -1,16 +1,16 @@
-//! What names, paths and tags may look like, and how many there may be.
+//! Validation of IAM names, paths and tags.
 
 use super::error::IamError;
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
-/// Longest name of a user or role, characters.
+/// Maximum length of a user or role name, in characters.
 pub const NAME_MAX: usize = 64;
-/// Longest name of a group or policy, characters.
+/// Maximum length of a group or policy name, in characters.
 pub const LONG_NAME_MAX: usize = 128;
-/// Longest path, characters.
+/// Maximum length of a path, in characters.
 const PATH_MAX: usize = 512;
-/// Most tags of one entity.
+/// Maximum number of tags per entity.
 const TAGS_MAX: usize = 50;
 
 fn is_valid_name(name: &str, max_len: usize) -> bool {
@@ -18,7 +18,7 @@ fn is_valid_name(name: &str, max_len: usize) -> bool {
     (1..=max_len).contains(&name.len()) && name.bytes().all(is_allowed)
 }
 
-/// Whether a user can have this name.
+/// Whether `name` is a valid user name.
 pub fn is_user_name(name: &str) -> bool {
     is_valid_name(name, NAME_MAX)
 }
@@ -43,7 +43,7 @@ pub fn printable(text: &str) -> Cow<'_, str> {
     Cow::Owned(escaped)
 }
 
-/// Checks a name; `what` is the parameter that has it.
+/// Validates a name. `parameter` names the request parameter in the error.
 pub fn check(parameter: &str, name: &str, max_len: usize) -> Result<(), IamError> {
     if is_valid_name(name, max_len) {
         return Ok(());
@@ -54,7 +54,7 @@ pub fn check(parameter: &str, name: &str, max_len: usize) -> Result<(), IamError
     Err(IamError::ValidationError(text))
 }
 
-/// Checks a path: `/`, or visible characters between slashes.
+/// Validates a path: `/`, or printable ASCII that starts and ends with a slash.
 pub fn check_path(path: &str) -> Result<(), IamError> {
     let is_well_formed = path == "/" || path.len() > 2 && path.starts_with('/') && path.ends_with('/');
     if is_well_formed && path.len() <= PATH_MAX && path.bytes().all(|byte| byte.is_ascii_graphic()) {
@@ -64,7 +64,7 @@ pub fn check_path(path: &str) -> Result<(), IamError> {
     Err(IamError::ValidationError(text.to_owned()))
 }
 
-/// Checks tags: how long they are, and how many.
+/// Validates the number, length and characters of tags.
 pub fn check_tags(tags: &BTreeMap<String, String>) -> Result<(), IamError> {
     if tags.len() > TAGS_MAX {
         return Err(IamError::quota("TagsPerResource", TAGS_MAX));

@@ -1,4 +1,4 @@
-//! The policies of users, groups and roles: their own, and the managed ones that are attached to them.
+//! Inline and attached policies of users, groups and roles.
 
 use super::Directory;
 use super::changes::Changes;
@@ -8,21 +8,18 @@ use super::names::{self, LONG_NAME_MAX};
 use crate::Policy;
 use crate::policy::limits;
 
-/// Most managed policies that one of them can have.
+/// Maximum number of managed policies attached to one entity.
 const ATTACHED_MAX: usize = 20;
-/// Who has policies, by name.
+/// Names a user, group or role.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum PolicyHolder<'a> {
-    /// A user.
     User(&'a str),
-    /// A group.
     Group(&'a str),
-    /// A role.
     Role(&'a str),
 }
 
 impl PolicyHolder<'_> {
-    /// In answers and errors.
+    /// Returns the entity type as used in responses and errors.
     pub fn kind(self) -> &'static str {
         match self {
             Self::User(_) => "user",
@@ -41,7 +38,6 @@ impl PolicyHolder<'_> {
 }
 
 impl Directory {
-    /// What policies somebody has.
     pub fn permissions(&self, holder: PolicyHolder<'_>) -> Result<&PolicySet, IamError> {
         Ok(match holder {
             PolicyHolder::User(name) => &self.user(name)?.rights,
@@ -74,13 +70,12 @@ impl Directory {
         }
     }
 
-    /// A policy of somebody's own.
     pub fn inline_policy(&self, holder: PolicyHolder<'_>, name: &str) -> Result<&str, IamError> {
         let found = self.permissions(holder)?.inline.get(name).map(String::as_str);
         found.ok_or_else(|| no_such_policy(holder, name))
     }
 
-    /// Gives somebody a policy of its own, in place of the one of this name.
+    /// Creates or replaces an inline policy.
     pub fn put_inline(&self, holder: PolicyHolder<'_>, name: &str, text: &str) -> Result<Changes, IamError> {
         names::check("policyName", name, LONG_NAME_MAX)?;
         self.change(holder, |permissions| {
@@ -95,7 +90,6 @@ impl Directory {
         })
     }
 
-    /// Takes one away.
     pub fn delete_inline(&self, holder: PolicyHolder<'_>, name: &str) -> Result<Changes, IamError> {
         self.change(holder, |permissions| match permissions.inline.remove(name) {
             Some(_) => Ok(()),
@@ -103,7 +97,6 @@ impl Directory {
         })
     }
 
-    /// Attaches a managed policy.
     pub fn attach(&self, holder: PolicyHolder<'_>, arn: &str) -> Result<Changes, IamError> {
         let arn = self.attachable_arn(arn)?;
         self.change(holder, |permissions| {
@@ -115,7 +108,6 @@ impl Directory {
         })
     }
 
-    /// Detaches one.
     pub fn detach(&self, holder: PolicyHolder<'_>, arn: &str) -> Result<Changes, IamError> {
         self.change(holder, |permissions| {
             if permissions.attached.remove(arn) {

@@ -1,4 +1,4 @@
-//! Managed policies: Amazon's, which are part of this program, and those that are made here, with their versions.
+//! Managed policies, both built-in and customer managed, and their versions.
 
 use super::changes::{Changes, CreationInfo};
 use super::documents::{Document as _, Entity, ManagedPolicy, PolicyVersion};
@@ -13,10 +13,10 @@ use crate::{ACCOUNT, Policy};
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
-/// Most versions of a policy.
+/// Maximum number of versions per policy.
 const VERSIONS_MAX: usize = 5;
 
-/// Amazon's, as if they had documents.
+/// The built-in policies in the form of stored documents.
 static BUILTINS: LazyLock<Vec<PolicyEntry>> =
     LazyLock::new(|| builtin::all().iter().map(|policy| document(policy).into()).collect());
 
@@ -51,7 +51,7 @@ fn not_found(arn: &str) -> IamError {
 }
 
 impl Directory {
-    /// A managed policy by its ARN.
+    /// Looks up a managed policy by ARN.
     pub(super) fn policy_entry(&self, arn: &str) -> Option<&PolicyEntry> {
         let rest = arn.strip_prefix("arn:aws:iam::")?;
         if rest.starts_with("aws:") {
@@ -62,22 +62,21 @@ impl Directory {
         self.policies.get(&name).filter(|entry| entry.document.arn() == arn)
     }
 
-    /// The managed policies that were made here.
+    /// Returns the customer managed policies.
     pub fn customer_policies(&self) -> impl Iterator<Item = &ManagedPolicy> {
         self.policies.values().map(|entry| &entry.document)
     }
 
-    /// All managed policies.
+    /// Returns the customer managed and built-in policies.
     pub fn all_managed(&self) -> impl Iterator<Item = &ManagedPolicy> {
         self.customer_policies().chain(BUILTINS.iter().map(|entry| &entry.document))
     }
 
-    /// A managed policy.
     pub fn managed(&self, arn: &str) -> Result<&ManagedPolicy, IamError> {
         self.policy_entry(arn).map(|entry| &entry.document).ok_or_else(|| not_found(arn))
     }
 
-    /// The ARN of a policy that can be attached.
+    /// Returns `arn` if it names an existing managed policy.
     pub(super) fn attachable_arn(&self, arn: &str) -> Result<String, IamError> {
         if self.policy_entry(arn).is_none() {
             let text = format!("Policy {arn} does not exist or is not attachable.");
@@ -86,12 +85,11 @@ impl Directory {
         Ok(arn.to_owned())
     }
 
-    /// How many users, groups and roles have a policy, and how many are bounded by it.
+    /// Returns how many entities have the policy attached, and how many use it as their permissions boundary.
     pub fn usage_counts(&self, arn: &str) -> (usize, usize) {
         self.indexes.uses.get(arn).copied().unwrap_or_default()
     }
 
-    /// Makes a policy.
     pub fn create_policy(
         &self,
         spec: EntitySpec<'_>,
@@ -120,7 +118,7 @@ impl Directory {
         Ok((Changes::put(&policy)?, policy))
     }
 
-    /// Gives a policy another version, and says its number.
+    /// Adds a version to a policy, and returns its number with the changes.
     pub fn add_version(
         &self,
         arn: &str,
@@ -144,7 +142,6 @@ impl Directory {
         Ok((Changes::put(&policy)?, number))
     }
 
-    /// Puts another version in force.
     pub fn set_default_version(
         &self,
         arn: &str,
@@ -160,7 +157,7 @@ impl Directory {
         Changes::put(&policy)
     }
 
-    /// Removes a version that is not in force.
+    /// Deletes a version other than the default one.
     pub fn delete_version(&self, arn: &str, number: u32) -> Result<Changes, IamError> {
         let mut policy = self.mutable_policy(arn)?.clone();
         if policy.default == number {
@@ -171,7 +168,7 @@ impl Directory {
         Changes::put(&policy)
     }
 
-    /// Puts tags on a policy, or takes some off.
+    /// Applies `change` to a policy's tags.
     pub fn tag_policy(
         &self,
         arn: &str,
@@ -183,7 +180,7 @@ impl Directory {
         Changes::put(&policy)
     }
 
-    /// Removes a policy that nobody has.
+    /// Deletes a policy. Fails if it is in use or has more than one version.
     pub fn delete_policy(&self, arn: &str) -> Result<Changes, IamError> {
         let policy = self.mutable_policy(arn)?;
         let text = if self.usage_counts(arn) != (0, 0) {
@@ -197,7 +194,7 @@ impl Directory {
         Err(IamError::DeleteConflict(text.to_owned()))
     }
 
-    /// One that was made here: Amazon's stay as they are.
+    /// Looks up a customer managed policy. Fails for built-in policies, which are immutable.
     fn mutable_policy(&self, arn: &str) -> Result<&ManagedPolicy, IamError> {
         let policy = self.managed(arn)?;
         if policy.is_builtin {
@@ -208,7 +205,6 @@ impl Directory {
     }
 }
 
-/// A policy has none of this number.
 pub fn no_such_version(arn: &str, number: u32) -> IamError {
     IamError::NoSuchEntity(format!("Policy {arn} version v{number} does not exist or is not attachable."))
 }

@@ -9,14 +9,14 @@ use crate::policy::{Finding, PolicyPrincipal, PrincipalIds};
 use crate::{ACCOUNT, Policy, PolicyError, principal};
 use serde_json::Value;
 
-/// What an ARN in a `Principal` element stands for.
+/// The result of resolving an ARN in a `Principal` element.
 enum Resolved {
-    /// A user, a role or a role's session, by the value of `aws:userid`.
+    /// A user, role or role session, identified by its `aws:userid`.
     Id(String),
     /// A federated user. It has no record: its name is chosen when its token is issued.
     FederatedUser,
     OtherAccount,
-    /// Nobody has this ARN. The text names a similar one, if there is any.
+    /// No principal has this ARN. The message suggests a similar one, if any.
     Missing(String),
 }
 
@@ -47,7 +47,7 @@ impl Directory {
         }
     }
 
-    /// The current ARN of the principal that `arn` stood for when it was bound to `id`. `None` if it was deleted.
+    /// Returns the current ARN of the principal that `arn` named when it was bound to `id`, or `None` if that principal was deleted.
     fn current_arn(&self, arn: &str, id: &str) -> Option<String> {
         if matches!(self.resolve(arn), Resolved::Id(current) if current == id) {
             return Some(arn.to_owned());
@@ -61,7 +61,7 @@ impl Directory {
         self.roots.contains_key(id) || self.holder_of(id).is_some_and(has_id) || self.users().any(has_id)
     }
 
-    /// Why a principal matches nobody, if that is so.
+    /// Explains why `principal` can match no requester. Returns `None` if it can match.
     fn missing_reason(&self, principal: &PolicyPrincipal) -> Option<String> {
         match principal {
             PolicyPrincipal::Wildcard | PolicyPrincipal::Account => None,
@@ -87,7 +87,7 @@ impl Directory {
         }
     }
 
-    /// The ids to store with a new policy. Fails if it names a user or role of this account that does not exist with exactly that ARN.
+    /// Returns the ids to store with a new policy. Fails if the policy names a user or role of this account that does not exist with exactly that ARN.
     pub fn bind(&self, policy: &Policy) -> Result<PrincipalIds, PolicyError> {
         let mut ids = PrincipalIds::new();
         for principal in policy.principals() {
@@ -117,8 +117,7 @@ impl Directory {
         }
     }
 
-    /// A stored policy as clients get it back: renamed users have their new ARNs, and deleted principals their ids. Otherwise, putting it again
-    /// could bind it to whoever has the old name by then.
+    /// Renders a stored policy for clients: renamed users appear with their new ARNs, and deleted principals with their ids. Otherwise, storing it again could bind it to a new principal that has taken the old name.
     pub fn with_current_principals(&self, text: &str, ids: &PrincipalIds) -> String {
         let current = ids
             .iter()
@@ -138,7 +137,7 @@ impl Directory {
         json.to_string()
     }
 
-    /// The statements of a policy that have no effect. A policy that does not parse is one finding.
+    /// Reports the statements of a policy that have no effect. An unparsable policy yields one finding.
     pub fn findings(&self, policy: Result<Policy, PolicyError>) -> Vec<Finding> {
         match policy {
             Ok(policy) => policy.findings(|principal| self.missing_reason(principal)),

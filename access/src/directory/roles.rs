@@ -1,4 +1,4 @@
-//! Roles, which others assume.
+//! IAM role operations.
 
 use super::Directory;
 use super::changes::{Changes, CreationInfo};
@@ -9,19 +9,18 @@ use super::users::EntitySpec;
 use crate::policy::limits;
 use crate::{NamedPolicy, Policy};
 
-/// What a session may last, seconds.
+/// Valid range of a role's maximum session duration, in seconds.
 const SESSION_S: std::ops::RangeInclusive<u32> = 3_600..=43_200;
-/// Longest description, characters.
+/// Maximum length of a description, in characters.
 const DESCRIPTION_MAX: usize = 1_000;
 
-/// What can be said of a role again and again.
+/// The updatable fields of a role. `None` leaves a field unchanged.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct RoleUpdate<'a> {
-    /// Who may assume it: a policy.
+    /// The trust policy.
     pub trust: Option<&'a str>,
-    /// For people.
     pub description: Option<&'a str>,
-    /// Longest session, seconds.
+    /// Maximum session duration in seconds.
     pub session_s_max: Option<u32>,
 }
 
@@ -53,7 +52,7 @@ impl RoleUpdate<'_> {
     }
 }
 
-/// Checks what people say of a role or policy.
+/// Validates the description of a role or policy.
 pub fn check_description(text: &str) -> Result<(), IamError> {
     if text.chars().count() > DESCRIPTION_MAX {
         let text = format!("A description must be at most {DESCRIPTION_MAX} characters long.");
@@ -63,20 +62,18 @@ pub fn check_description(text: &str) -> Result<(), IamError> {
 }
 
 impl Directory {
-    /// A role.
     pub fn role(&self, name: &str) -> Result<&Role, IamError> {
         let entry = self.roles.get(&name.to_ascii_lowercase());
         let missing = || IamError::NoSuchEntity(format!("The role with name {name} cannot be found."));
         entry.map(|entry| &entry.document).ok_or_else(missing)
     }
 
-    /// Who may assume a role, as decisions know it; `None` when that cannot be read, so nobody may.
+    /// Returns the role's parsed trust policy, or `None` if it is unparsable, in which case the role cannot be assumed.
     pub fn trust(&self, role: &Role) -> Option<NamedPolicy> {
         let name = format!("the trust policy of the role {}", role.entity.name);
         Some(NamedPolicy { name, policy: role.trust_policy().ok()? })
     }
 
-    /// Makes a role.
     pub fn create_role(
         &self,
         spec: EntitySpec<'_>,
@@ -95,14 +92,13 @@ impl Directory {
         Ok((Changes::put(&role)?, role))
     }
 
-    /// Says something else of a role.
     pub fn update_role(&self, name: &str, update: RoleUpdate<'_>) -> Result<Changes, IamError> {
         let mut role = self.role(name)?.clone();
         update.apply(self, &mut role)?;
         Changes::put(&role)
     }
 
-    /// Puts tags on a role, or takes some off.
+    /// Applies `change` to a role's tags.
     pub fn tag_role(
         &self,
         name: &str,
@@ -114,14 +110,14 @@ impl Directory {
         Changes::put(&role)
     }
 
-    /// Says what a role's policies can allow at most, or that nothing does.
+    /// Sets or removes a role's permissions boundary.
     pub fn set_role_boundary(&self, name: &str, boundary: Option<&str>) -> Result<Changes, IamError> {
         let mut role = self.role(name)?.clone();
         role.boundary = boundary.map(|arn| self.attachable_arn(arn)).transpose()?;
         Changes::put(&role)
     }
 
-    /// Removes a role that has nothing left. Its sessions end with it.
+    /// Deletes a role, which also ends its sessions. Fails if it still has policies.
     pub fn delete_role(&self, name: &str) -> Result<Changes, IamError> {
         let role = self.role(name)?;
         let prerequisite = if !role.rights.inline.is_empty() {

@@ -1,4 +1,4 @@
-//! Everybody through changes, as they are kept.
+//! Tests of directory operations against a mock store.
 
 use super::*;
 use crate::session::SessionSubject;
@@ -12,10 +12,10 @@ const DENY: &str =
 const TRUST: &str =
     r#"{"Version":"2012-10-17","Statement":{"Effect":"Allow","Principal":"*","Action":"sts:AssumeRole"}}"#;
 
-/// What group 0 keeps.
+/// Mocks the keys and documents stored in group 0.
 #[derive(Default)]
 struct MockStore {
-    /// Access keys, their names, and whether they are enabled.
+    /// Display name and enabled flag, by access key.
     keys: BTreeMap<String, (String, bool)>,
     documents: BTreeMap<String, String>,
     created: u32,
@@ -156,7 +156,7 @@ fn unparsable_policy_denies() {
     store.change(|directory| directory.put_inline(PolicyHolder::User("ann"), "read", READ));
     assert!(store.may_read("A"));
     let document = store.documents["user/ann"].clone();
-    // A policy of a later version, which may hold a denial.
+    // A policy in a future format, which might contain a deny.
     let later = document.replace(r#""inline":{"#, r#""inline":{"later":"{\"Version\":\"2099-01-01\"}","#);
     assert_ne!(later, document);
     store.documents.insert("user/ann".into(), later);
@@ -238,7 +238,7 @@ fn deleting_role_ends_its_sessions() {
     assert_eq!(identity.principal.arn, "arn:aws:sts::000000000000:assumed-role/Job/run-1");
     assert_eq!(identity.principal.id, format!("{id}:run-1"));
     assert!(may_read(&identity));
-    // Of the same access key, and another session all the same.
+    // A different session with the same access key must not hit the cache.
     assert!(!may_read(&directory.identity_for_session(&session(&[DENY])).unwrap()));
     assert_eq!(directory.delete_role("job").unwrap_err().code(), "DeleteConflict");
     store.change(|directory| directory.delete_inline(PolicyHolder::Role("job"), "p"));

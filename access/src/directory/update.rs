@@ -1,6 +1,6 @@
-//! Builds a directory from another one and the access keys and documents that differ, at a cost that depends on the difference only.
+//! Builds a directory from its predecessor and the changed access keys and documents, at a cost proportional to the change.
 //!
-//! The result depends on the keys and documents alone, never on the order in which they changed: all gateways must agree.
+//! The result depends only on the keys and documents, never on the order in which they changed, because all gateways must agree.
 
 use super::documents::{Account, Document, Group, ManagedPolicy, OidcProvider, Role, User, key};
 use super::indexes::StoredCredential;
@@ -18,7 +18,7 @@ fn parse<D: Document>(text: Option<&str>) -> Option<D> {
 }
 
 impl Directory {
-    /// From the cluster's access keys, and IAM's documents by their names.
+    /// Builds a directory from all of the cluster's access keys and IAM documents.
     pub fn load<'a>(
         keys: impl Iterator<Item = Credential<'a>>,
         documents: impl IntoIterator<Item = (&'a String, &'a String)>,
@@ -27,7 +27,7 @@ impl Directory {
         Self::default().updated(keys.map(|key| (key.access_key, Some(key))), documents)
     }
 
-    /// This directory with some access keys and documents replaced, or removed where they are `None`. Each may occur once.
+    /// Returns a copy with the given access keys and documents replaced, or removed where they are `None`. Each may occur only once.
     pub fn updated<'a>(
         &self,
         keys: impl Iterator<Item = (&'a str, Option<Credential<'a>>)>,
@@ -169,7 +169,7 @@ mod tests {
     use serde_json::json;
     use std::collections::BTreeMap;
 
-    /// Few, so that they collide as names and as access keys, and in their case.
+    /// A small set, so that names and access keys collide, including by case.
     const NAMES: [&str; 6] = ["a", "A", "b", "B", "c", "no name"];
     const POLICY: &str = "arn:aws:iam::aws:policy/AmazonS3FullAccess";
 

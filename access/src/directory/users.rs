@@ -1,4 +1,4 @@
-//! Users: made, named, put into groups, removed.
+//! IAM user operations.
 
 use super::changes::{Changes, CreationInfo, KeyChange};
 use super::documents::{Entity, User, key};
@@ -7,22 +7,20 @@ use super::names::{self, NAME_MAX};
 use super::{Directory, names::check_tags};
 use std::collections::BTreeMap;
 
-/// Most groups of a user.
+/// Maximum number of groups per user.
 const GROUPS_MAX: usize = 10;
 
-/// What a user, group, role or policy is called, and what people wrote on it.
+/// Name, path and tags of a new user, group, role or policy.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct EntitySpec<'a> {
-    /// Its name.
     pub name: &'a str,
-    /// `/` when it is not said.
+    /// Defaults to `/`.
     pub path: Option<&'a str>,
-    /// Its tags.
     pub tags: BTreeMap<String, String>,
 }
 
 impl EntitySpec<'_> {
-    /// An entity of this name, if it may have it; `kind` begins its unique id.
+    /// Validates the spec and builds the entity, whose unique id starts with `id_prefix`.
     pub(super) fn entity(
         self,
         parameter: &str,
@@ -45,14 +43,13 @@ impl EntitySpec<'_> {
 }
 
 impl Directory {
-    /// A user.
     pub fn user(&self, name: &str) -> Result<&User, IamError> {
         let entry = self.users.get(&name.to_ascii_lowercase());
         let missing = || IamError::NoSuchEntity(format!("The user with name {name} cannot be found."));
         entry.map(|entry| &entry.document).ok_or_else(missing)
     }
 
-    /// Makes a user. It has no access key yet.
+    /// Creates a user without access keys.
     pub fn create_user(
         &self,
         spec: EntitySpec<'_>,
@@ -73,12 +70,12 @@ impl Directory {
         Ok(())
     }
 
-    /// Writes down a user who has no document yet: its name stays its own when another user is added who is called the same.
+    /// Stores a document for an implicit user, so that it keeps its name if another user with the same display name is added.
     pub fn persist_user(&self, name: &str) -> Result<Changes, IamError> {
         Changes::put(self.user(name)?)
     }
 
-    /// Gives a user another name or path.
+    /// Changes a user's name or path.
     pub fn update_user(
         &self,
         name: &str,
@@ -108,7 +105,7 @@ impl Directory {
         Ok(self.records_of(&user).fold(changes.and_put(&user)?, renamed))
     }
 
-    /// Puts tags on a user, or takes some off.
+    /// Applies `change` to a user's tags.
     pub fn tag_user(
         &self,
         name: &str,
@@ -120,14 +117,14 @@ impl Directory {
         Changes::put(&user)
     }
 
-    /// Says what a user's policies can allow at most, or that nothing does.
+    /// Sets or removes a user's permissions boundary.
     pub fn set_user_boundary(&self, name: &str, boundary: Option<&str>) -> Result<Changes, IamError> {
         let mut user = self.user(name)?.clone();
         user.boundary = boundary.map(|arn| self.attachable_arn(arn)).transpose()?;
         Changes::put(&user)
     }
 
-    /// Puts a user into a group, or takes it out.
+    /// Adds a user to a group, or removes it.
     pub fn set_membership(&self, user: &str, group: &str, is_member: bool) -> Result<Changes, IamError> {
         let mut user = self.user(user)?.clone();
         let name = self.group(group)?.entity.name.to_ascii_lowercase();
@@ -143,7 +140,7 @@ impl Directory {
         Changes::put(&user)
     }
 
-    /// Removes a user that has nothing left.
+    /// Deletes a user. Fails if it still has access keys, policies or groups.
     pub fn delete_user(&self, name: &str) -> Result<Changes, IamError> {
         let user = self.user(name)?;
         let conflict = |prerequisite: &str| {
@@ -164,7 +161,7 @@ impl Directory {
         self.force_delete_user(name)
     }
 
-    /// Removes a user with all that it has.
+    /// Deletes a user together with its access keys, policies and memberships.
     pub fn force_delete_user(&self, name: &str) -> Result<Changes, IamError> {
         let user = self.user(name)?;
         let keys = self.records_of(user);

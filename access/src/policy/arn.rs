@@ -1,4 +1,4 @@
-//! Amazon Resource Names with wildcards: each of the six parts is compared for itself.
+//! ARN patterns. Each of the six parts is matched separately.
 
 use super::bigrams::Bigrams;
 use super::error::ParseError;
@@ -7,14 +7,14 @@ use crate::request::Request;
 
 const PARTS: usize = 6;
 
-/// A resource, or several.
+/// A pattern that matches one or more resources.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum Arn {
     /// `*`
     All,
-    /// The first five parts are what they are, so the whole can be compared at once.
+    /// The first five parts are literal, so the ARN can be matched as one string.
     Whole(Pattern),
-    /// Wildcards end with the part that they stand in.
+    /// A wildcard does not extend beyond its own part.
     Parts(Box<[Pattern; PARTS]>),
 }
 
@@ -38,7 +38,7 @@ impl Arn {
         Ok(Self::Parts(parts))
     }
 
-    /// Refuses variables that stand before the name of the resource.
+    /// Rejects policy variables outside the resource part.
     pub(super) fn check_variable_position(self, text: &str) -> Result<Self, ParseError> {
         match &self {
             Self::Parts(parts) if parts[..PARTS - 1].iter().any(Pattern::has_variable) => {
@@ -52,7 +52,7 @@ impl Arn {
         matches!(self, Self::Whole(pattern) if pattern.is_fixed())
     }
 
-    /// Whether it is a bucket or objects in it, and no other's.
+    /// Whether the pattern matches only `bucket` or objects in it.
     pub(super) fn is_within_bucket(&self, bucket: &str) -> bool {
         let Self::Whole(pattern) = self else { return false };
         let name =
@@ -60,14 +60,14 @@ impl Arn {
         name.is_some_and(|rest| rest.starts_with('/') || rest.is_empty() && pattern.is_fixed())
     }
 
-    /// Whether it is the bucket itself.
+    /// Whether the pattern names the bucket itself.
     pub(super) fn is_bucket(&self, bucket: &str) -> bool {
         self.is_fixed()
             && self.is_within_bucket(bucket)
             && !matches!(self, Self::Whole(name) if name.literal_prefix().contains('/'))
     }
 
-    /// What stands in all that match.
+    /// Returns bigrams that occur in every matching ARN.
     pub(super) fn bigrams(&self) -> Bigrams {
         let mut all = Bigrams::default();
         match self {
@@ -94,7 +94,7 @@ fn not_an_arn(text: &str) -> ParseError {
     ParseError::new(format!("Resource {text} must be in ARN format or \"*\"."))
 }
 
-/// At the first five colons that are not a variable's.
+/// Splits at the first five colons that are outside policy variables.
 fn split(text: &str, has_variables: bool) -> Vec<&str> {
     let (mut parts, mut from, mut in_variable) = (Vec::new(), 0, false);
     for (at, byte) in text.bytes().enumerate() {

@@ -1,14 +1,12 @@
-//! A quick no: most statements of a user's policies are about other resources than the one that is asked for.
+//! A fast negative filter, since most statements of a user's policies concern resources other than the requested one.
 //!
-//! Whatever a pattern says literally has to stand in a text that matches it, and so do all pairs of bytes in it. Those of a statement's resources
-//! are found once, when the policy is read, and those of the resource asked for once a decision. A Bloom filter of one hash holds them: it
-//! may take a pair for known that is not, so a yes means nothing.
+//! A string that matches a pattern contains all of the pattern's literals, and therefore all of their bigrams (pairs of adjacent bytes). A statement's bigrams are computed when the policy is parsed, and the requested resource's once per decision. They are kept in a single-hash Bloom filter, so false positives are possible and a hit still needs a full match.
 
 use crate::Request;
 
 const WORDS: usize = 4;
 
-/// What policies are held against: a request, whose action is in lower case, and what is found out about it once for all statements.
+/// A request with its action in lower case, and values precomputed for matching against all statements.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PreparedRequest<'a> {
     pub(crate) request: Request<'a>,
@@ -21,12 +19,12 @@ impl<'a> PreparedRequest<'a> {
     }
 }
 
-/// Pairs of bytes that follow each other.
+/// A Bloom filter of pairs of adjacent bytes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Bigrams([u64; WORDS]);
 
 impl Bigrams {
-    /// All that there are: what two sets have in common with this one is the other.
+    /// The full set, which is the identity element of `intersection`.
     pub(super) const ALL: Self = Self([u64::MAX; WORDS]);
 
     pub(crate) fn from_text(text: &str) -> Self {
@@ -42,12 +40,11 @@ impl Bigrams {
         }
     }
 
-    /// What both have.
     pub(super) fn intersection(self, other: Self) -> Self {
         Self(std::array::from_fn(|word| self.0[word] & other.0[word]))
     }
 
-    /// Whether all of these may be among the others.
+    /// Subset test. Hash collisions can cause false positives.
     pub(super) fn is_subset_of(&self, others: &Self) -> bool {
         self.0.iter().zip(&others.0).fold(0, |missing, (own, other)| missing | own & !other) == 0
     }

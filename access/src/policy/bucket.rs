@@ -1,4 +1,4 @@
-//! What S3 minds in the policy of a bucket: resources of others, actions that there are not, and such as do not apply to what is named.
+//! S3's checks on bucket policies. They reject resources outside the bucket, unknown actions, and actions that apply to none of the listed resources.
 
 use super::arn::Arn;
 use super::error::ParseError;
@@ -112,7 +112,7 @@ pub(super) fn is_s3_action(action: &Pattern) -> bool {
         || matches_any(action, &["listallmybuckets"])
 }
 
-/// Refuses a statement that is not about this bucket.
+/// Rejects a statement whose resources or actions do not apply to `bucket`.
 pub(super) fn check(statement: &Statement, bucket: &str) -> Result<(), ParseError> {
     let resources = statement.resources.iter().flat_map(|resources| &resources.list);
     if !resources.clone().all(|arn| arn.is_within_bucket(bucket)) {

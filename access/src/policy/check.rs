@@ -47,7 +47,7 @@ impl Policy {
         Ok(())
     }
 
-    /// `missing` explains why a principal matches nobody, if that is so.
+    /// `missing` explains why a principal can match no requester, or returns `None` if it can.
     pub(crate) fn findings(&self, missing: impl Fn(&PolicyPrincipal) -> Option<String>) -> Vec<Finding> {
         let mut findings = Vec::new();
         for statement in &self.statements {

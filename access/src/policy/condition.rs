@@ -1,4 +1,4 @@
-//! Conditions: operators and how they hold of a request.
+//! Parsing and evaluation of policy conditions.
 
 use super::arn::Arn;
 use super::error::ParseError;
@@ -11,10 +11,10 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use std::cmp::Ordering;
 
-/// The condition key with the source of a copy: `bucket/key`. Policies may write it with a slash in front, as some clients send it.
+/// The condition key for the source of a copy: `bucket/key`. Policies may write the value with a leading slash, as some clients send it.
 pub const COPY_SOURCE: &str = "s3:x-amz-copy-source";
 
-/// One operator on one key.
+/// One operator applied to one key.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Condition {
     /// In lower case.
@@ -25,16 +25,16 @@ pub(super) struct Condition {
     pub(super) test: Operator,
 }
 
-/// Which of the request's values it has to hold of.
+/// Which of the request's values must satisfy the condition.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Quantifier {
-    /// The one that there is.
+    /// The key must have a single value.
     Single,
     All,
     Any,
 }
 
-/// What a value is compared with: one of these is enough.
+/// An operator and the policy's values for it. Matching any one value suffices.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum Operator {
     String(Box<[Pattern]>),
@@ -49,7 +49,7 @@ pub(super) enum Operator {
     Null(Box<[bool]>),
 }
 
-/// How the request's value is to stand to the policy's.
+/// The required ordering of the request's value relative to the policy's.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Comparison {
     Equal,
@@ -72,7 +72,7 @@ impl Comparison {
 }
 
 impl Condition {
-    /// All conditions of one operator.
+    /// Parses the conditions under one operator, one per key.
     pub(super) fn parse_all(
         operator: &str,
         keys: &Json,
@@ -113,14 +113,13 @@ impl Condition {
         Ok(Self { key: normalize(key), quantifier, if_exists, is_negated, test })
     }
 
-    /// Whether it holds. Of values that are not what the operator compares it is not known, and then an `Allow` does not count, and a
-    /// `Deny` does.
+    /// Evaluates the condition. If a request value has the wrong type for the operator, it fails closed: an `Allow` does not apply, and a `Deny` does.
     pub(super) fn holds(&self, request: &Request<'_>, allows: bool) -> bool {
         let values = request.values(&self.key).filter(|values| values.iter().next().is_some());
         if let Operator::Null(expected) = &self.test {
             return expected.contains(&values.is_none());
         }
-        // A set of nothing but an empty text is empty.
+        // A set that contains only empty strings counts as empty.
         let values = values.filter(|values| {
             self.quantifier == Quantifier::Single || values.iter().any(|value| !value.is_empty())
         });
@@ -128,7 +127,7 @@ impl Condition {
         self.holds_for(values, request).unwrap_or(!allows)
     }
 
-    /// Whether it holds for a request that lacks its key.
+    /// Whether the condition holds for a request that lacks its key.
     pub(super) fn holds_without_key(&self) -> bool {
         match (&self.test, self.quantifier) {
             (Operator::Null(expected), _) => expected.contains(&true),
@@ -147,13 +146,13 @@ impl Condition {
         }
     }
 
-    /// Whether it takes nothing but some of the policy's own values.
+    /// Whether the condition holds only if the request has one of the listed values.
     pub(super) fn is_positive(&self) -> bool {
         !self.is_negated && !self.if_exists && self.quantifier != Quantifier::All
     }
 }
 
-/// The operator that this one is the opposite of, if it is one.
+/// Returns whether the operator is negated, and its positive form.
 fn split_negation(name: &str) -> (bool, &str) {
     match name {
         "StringNotEquals" => (true, "StringEquals"),
@@ -167,7 +166,7 @@ fn split_negation(name: &str) -> (bool, &str) {
     }
 }
 
-/// Values as texts: numbers and booleans may be written without quotation marks.
+/// Returns the values as strings. Numbers and booleans may be unquoted.
 fn scalars(values: &Json) -> Result<Vec<&str>, ParseError> {
     fn scalar(value: &Json) -> Result<&str, ParseError> {
         match value {
@@ -189,7 +188,7 @@ fn scalars(values: &Json) -> Result<Vec<&str>, ParseError> {
 }
 
 impl Operator {
-    /// `None`: no such operator.
+    /// Returns `None` for an unknown operator.
     fn parse(operator: &str, values: &[&str], has_variables: bool) -> Result<Option<Self>, ParseError> {
         let patterns = |has_wildcards| {
             let parse = |text: &&str| Pattern::parse(text, Syntax { has_wildcards, has_variables });
@@ -228,7 +227,7 @@ impl Operator {
         }))
     }
 
-    /// `None`: the value is not what the operator compares.
+    /// Returns `None` if `value` has the wrong type for the operator.
     fn matches(&self, value: &str, request: &Request<'_>) -> Option<bool> {
         Some(match self {
             Self::String(patterns) => patterns.iter().any(|pattern| pattern.matches(value, request)),

@@ -1,14 +1,14 @@
-//! What is wrong with a policy, and where.
+//! Policy parsing errors.
 
 use std::fmt::Display;
 use thiserror::Error;
 
-/// What is wrong with a policy, in Amazon's words where it has some, and where.
+/// Why a policy is invalid and where, with Amazon's message if there is one.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 #[error("{0}")]
 pub struct PolicyError(pub String);
 
-/// The same while the document is read.
+/// A `PolicyError` whose location is still being accumulated.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct ParseError {
     text: String,
@@ -20,7 +20,7 @@ impl ParseError {
         Self { text: text.into(), location: String::new() }
     }
 
-    /// The same, in this element.
+    /// Prepends `element` to the error's location.
     pub(super) fn at(self, element: impl Display) -> Self {
         let dot = if self.location.is_empty() { "" } else { "." };
         Self { location: format!("{element}{dot}{}", self.location), ..self }

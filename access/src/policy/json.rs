@@ -1,17 +1,16 @@
-//! JSON as policies need it: elements in their order, none twice, and no deeper than a policy can be.
+//! A JSON parser for policies. It preserves field order, rejects duplicate fields and limits nesting.
 
 use super::error::ParseError;
 use serde::de::{DeserializeSeed, Deserializer, Error, MapAccess, SeqAccess, Visitor};
 use std::fmt;
 
-/// A policy, its statements, one of these, its conditions, an operator, a key's values.
+/// Maximum nesting depth. A valid policy needs six levels: policy, statement list, statement, conditions, operator and value list.
 const DEPTH_MAX: u8 = 8;
 
-/// A value of JSON.
 #[derive(Clone, PartialEq, Debug)]
 pub(super) enum Json {
     String(String),
-    /// As it is written in JSON.
+    /// The number in textual form.
     Number(String),
     Bool(bool),
     Null,
@@ -28,7 +27,7 @@ impl Json {
         Ok(value)
     }
 
-    /// The one text, or all of the list.
+    /// Returns a string as a one-element list, or the elements of a list of strings.
     pub(super) fn as_strings(&self) -> Option<Vec<&str>> {
         match self {
             Self::String(text) => Some(vec![text]),
@@ -45,7 +44,7 @@ impl Json {
     }
 }
 
-/// How much deeper a value may go.
+/// Remaining nesting depth.
 struct DepthBudget(u8);
 
 impl<'de> DeserializeSeed<'de> for DepthBudget {

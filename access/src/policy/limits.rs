@@ -1,31 +1,31 @@
-//! How long policies may be: Amazon's quotas. White space does not count, but in bucket policies.
+//! Policy size limits, equal to Amazon's quotas. Whitespace counts only in bucket policies.
 
 use super::error::PolicyError;
 
-/// Of a bucket: bytes, with all white space.
+/// A bucket policy, in bytes including whitespace.
 pub const BUCKET_BYTES: usize = 20 << 10;
 /// A managed policy.
 pub const MANAGED: usize = 6_144;
-/// All inline policies of a user together.
+/// All inline policies of a user combined.
 pub const USER: usize = 2_048;
-/// All inline policies of a group together.
+/// All inline policies of a group combined.
 pub const GROUP: usize = 5_120;
-/// All inline policies of a role together.
+/// All inline policies of a role combined.
 pub const ROLE: usize = 10_240;
-/// Who may assume a role.
+/// A role's trust policy.
 pub const TRUST: usize = 2_048;
-/// All policies of a session together.
+/// All policies of a session combined.
 pub const SESSION: usize = 2_048;
 
-/// No request carries more, white space included.
+/// Maximum raw length of any policy in bytes, including whitespace.
 const TEXT_BYTES: usize = 128 << 10;
 
-/// What counts of a policy's length: its characters but white space.
+/// Returns the size that counts towards the limits: the number of non-whitespace characters.
 pub fn size(text: &str) -> usize {
     text.chars().filter(|character| !character.is_whitespace()).count()
 }
 
-/// Refuses what is longer than any policy may be, before it is read.
+/// Rejects text that is too long for any kind of policy, before it is parsed.
 pub(super) fn check(text: &str) -> Result<(), PolicyError> {
     if text.len() > TEXT_BYTES || size(text) > BUCKET_BYTES {
         return Err(PolicyError("Policy exceeds the maximum allowed document size.".to_owned()));

@@ -1,16 +1,16 @@
-//! Texts with wildcards and variables, and how they match.
+//! String patterns with wildcards and policy variables.
 //!
-//! Matching takes no memory and goes back to the last `*` only, so its time is at most the text's length times the pattern's.
+//! Matching does not allocate and backtracks only to the last `*`, so it takes at most O(text length × pattern length) time.
 
 use super::error::ParseError;
 use crate::condition_keys::normalize;
 use crate::request::Request;
 use crate::{Context, Principal};
 
-/// More in one text are refused: they make it slow, and nobody needs them.
+/// Maximum number of wildcards and variables in a pattern, to bound the cost of matching.
 const WILDCARDS_MAX: usize = 128;
 
-/// What may stand in a text besides itself.
+/// The special syntax that is enabled in a pattern.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Syntax {
     /// `*` and `?`.
@@ -19,27 +19,26 @@ pub(super) struct Syntax {
     pub(super) has_variables: bool,
 }
 
-/// A text of a policy, ready to be compared.
+/// A parsed string pattern.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum Pattern {
     /// `*`
     All,
-    /// No wildcard, no variable.
+    /// No wildcards or variables.
     Exact(Box<str>),
-    /// One `*`, at the end.
+    /// A single trailing `*`.
     Prefix(Box<str>),
-    /// Anything else.
     Tokens(Box<[Token]>),
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum Token {
     Text(Box<str>),
-    /// `*`: any characters, or none.
+    /// `*`: zero or more characters.
     AnyString,
     /// `?`: one character.
     AnyChar,
-    /// The only value of a condition key, whose name is in lower case, and what stands for it when there is none.
+    /// A lower-case condition key and an optional default, which is used if the request has no single value for the key.
     Variable(Box<str>, Option<Box<str>>),
 }
 
@@ -55,7 +54,7 @@ impl Pattern {
         })
     }
 
-    /// Whether it says the same of every request: no wildcard, no variable.
+    /// Whether the pattern has no wildcards or variables.
     pub(super) fn is_fixed(&self) -> bool {
         matches!(self, Self::Exact(_))
     }
@@ -65,7 +64,7 @@ impl Pattern {
         matches!(self, Self::Tokens(tokens) if tokens.iter().any(is_variable))
     }
 
-    /// What all that match begin with.
+    /// Returns the literal prefix of all matching strings.
     pub(super) fn literal_prefix(&self) -> &str {
         match self {
             Self::Exact(text) | Self::Prefix(text) => text,
@@ -77,7 +76,7 @@ impl Pattern {
         }
     }
 
-    /// What stands in all that match.
+    /// Returns the literals that every matching string contains.
     pub(super) fn literals(&self) -> impl Iterator<Item = &str> {
         let (one, tokens) = match self {
             Self::All => (None, &[][..]),
@@ -90,7 +89,7 @@ impl Pattern {
         }))
     }
 
-    /// Whether it is this text. A variable without a value equals nothing.
+    /// A variable that has no value matches nothing.
     pub(super) fn matches(&self, text: &str, request: &Request<'_>) -> bool {
         match self {
             Self::All => true,
@@ -100,7 +99,7 @@ impl Pattern {
         }
     }
 
-    /// Whether a pattern of actions matches this one. Such patterns are in lower case and have no variables.
+    /// Matches an action name. Action patterns are in lower case and have no variables.
     pub(super) fn matches_action(&self, action: &str) -> bool {
         let (principal, context) = (Principal::anonymous(), Context::default());
         let request = Request { principal: &principal, action: "", resource: "", context: &context };
@@ -159,7 +158,7 @@ fn tokens(text: &str, syntax: Syntax) -> Result<Vec<Token>, ParseError> {
             }
         };
         flush(&mut chunks, &mut literal);
-        // Several `*` are one.
+        // Collapse consecutive `*`.
         if token != Token::AnyString || chunks.last() != Some(&Token::AnyString) {
             chunks.push(token);
             wildcards += 1;
@@ -181,7 +180,7 @@ fn flush(tokens: &mut Vec<Token>, literal: &mut String) {
     }
 }
 
-/// What `${…}` at the beginning of a text stands for, and what follows it.
+/// Parses the `${…}` at the start of `text`, and returns it with the remaining text.
 fn parse_variable(text: &str) -> Result<(Token, &str), ParseError> {
     let invalid = || ParseError::new(format!("Invalid policy variable: {text:?}"));
     let inner = text.strip_prefix("${").ok_or_else(invalid)?;
@@ -212,7 +211,7 @@ fn matches(tokens: &[Token], text: &str, request: &Request<'_>) -> bool {
         return false;
     }
     let (mut tokens, mut text) = (tokens, text);
-    // What follows the last `*`, and where it was looked for last.
+    // Backtracking point: the tokens after the last `*`, and the position at which they were last tried.
     let mut last: Option<(&[Token], &str)> = None;
     loop {
         let next = match tokens.split_first() {
@@ -243,7 +242,7 @@ fn matches(tokens: &[Token], text: &str, request: &Request<'_>) -> bool {
     }
 }
 
-/// Where these pieces can match at the earliest.
+/// Skips to the first position at which `tokens` could match.
 fn skip_to_candidate<'a>(tokens: &[Token], text: &'a str) -> Option<&'a str> {
     let Some(Token::Text(literal)) = tokens.first() else { return Some(text) };
     let first = literal.chars().next()?;

@@ -1,45 +1,45 @@
-//! The principals that a statement names.
+//! Parsing and matching of the `Principal` and `NotPrincipal` elements.
 
 use super::error::ParseError;
 use super::json::Json;
 use crate::{ACCOUNT, Principal, PrincipalKind};
 
-/// One principal of a statement.
+/// One entry of a `Principal` or `NotPrincipal` element.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum PolicyPrincipal {
     /// `*`
     Wildcard,
-    /// Everybody who has credentials of this cluster: it leaves it to their own policies what they may do.
+    /// Any principal of this cluster. An `Allow` for it delegates to the requester's identity policies.
     Account,
-    /// A user, a role or the session of one, by its ARN.
+    /// A user, role or role session, identified by ARN.
     Arn(Box<str>),
-    /// The same, by the unique id that the ARN stood for when the policy was stored.
+    /// Like `Arn`, but matched by the unique id that the ARN had when the policy was stored.
     Bound { arn: Box<str>, id: Box<str> },
-    /// An owner of buckets.
+    /// A bucket owner's canonical id.
     Canonical(Box<str>),
     /// An identity provider.
     Federated(Box<str>),
     /// One of Amazon's services.
     Service(Box<str>),
-    /// Matches nobody: a cluster is a single account.
+    /// Never matches, because a cluster is a single account.
     OtherAccount(Box<str>),
 }
 
-/// How a statement names who asks. What is further down counts for more.
+/// How a statement matches the requester, ordered from weakest to strongest.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum PrincipalMatch {
-    /// By its account alone: its own policies have to allow it too.
+    /// By account only. The requester's identity policies must also allow the request.
     Account,
-    /// By the role or user that its session comes from: limited by boundary and session.
+    /// By the role or user behind the session. The boundary and session policies still apply.
     Role,
     /// By `*`.
     Wildcard,
-    /// Itself.
+    /// By the requester's own identity.
     Direct,
 }
 
 impl PolicyPrincipal {
-    /// The element `Principal` or `NotPrincipal`.
+    /// Parses a `Principal` or `NotPrincipal` element.
     pub(super) fn parse(element: &Json) -> Result<Box<[Self]>, ParseError> {
         match element {
             Json::String(text) if text == "*" => Ok([Self::Wildcard].into()),
@@ -95,7 +95,7 @@ impl PolicyPrincipal {
         (is_known && is_fixed).then(|| Self::Arn(arn.into()))
     }
 
-    /// How it names somebody, if it does.
+    /// Returns how this entry matches `principal`, if it does.
     pub(super) fn matches(&self, principal: &Principal) -> Option<PrincipalMatch> {
         let directly = |matches: bool| matches.then_some(PrincipalMatch::Direct);
         let named = match self {
@@ -110,7 +110,7 @@ impl PolicyPrincipal {
                 PrincipalKind::AssumedRole | PrincipalKind::User => directly(**id == *principal.id),
                 _ => None,
             },
-            // A federated user carries its issuer's canonical id, to own what it writes. That does not name the session.
+            // A federated user carries its issuer's canonical id so that it can own what it writes. That id does not name the session.
             Self::Canonical(id) => {
                 directly(principal.issuer.is_none() && principal.canonical_id.as_deref() == Some(id))
             }
@@ -124,13 +124,12 @@ impl PolicyPrincipal {
     }
 }
 
-/// The strongest way in which a statement's principals name somebody.
+/// Returns the strongest match among a statement's principals.
 pub(super) fn strongest_match(all: &[PolicyPrincipal], principal: &Principal) -> Option<PrincipalMatch> {
     all.iter().filter_map(|entry| entry.matches(principal)).max()
 }
 
-/// Whether `NotPrincipal` leaves somebody out. The account stands there beside those whom it is about, so it leaves out everybody only where
-/// none of them is named. Nor is a session left out with its role or its user: it has to be named itself.
+/// Whether a `NotPrincipal` list exempts `principal`. Policies list the account alongside the individual principals to exempt, so it exempts the whole account only if no individual is named. A session is not exempted through its role or user: it must be named itself.
 pub(super) fn is_exempt(all: &[PolicyPrincipal], principal: &Principal) -> bool {
     match strongest_match(all, principal) {
         Some(PrincipalMatch::Direct | PrincipalMatch::Wildcard) => true,

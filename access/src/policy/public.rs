@@ -1,4 +1,4 @@
-//! What S3 calls public: a policy that lets in more than fixed principals or networks.
+//! S3's definition of a public policy: one that grants access beyond fixed principals or networks.
 
 use super::arn::Arn;
 use super::condition::{Condition, Operator};
@@ -7,8 +7,7 @@ use super::principals::PolicyPrincipal;
 use super::statement::Statement;
 use crate::{Context, Principal, Request};
 
-/// Conditions on these limit access, if their values are fixed. None of them is under the caller's control. Amazon also lists the KMS key id,
-/// which is a request header.
+/// Condition keys that restrict access if compared with fixed values. None of them is under the caller's control. Amazon also lists the KMS key id, but that is a request header.
 const RESTRICTING_KEYS: [&str; 12] = [
     "aws:principalorgid",
     "aws:principalarn",
@@ -24,7 +23,7 @@ const RESTRICTING_KEYS: [&str; 12] = [
     "s3:dataaccesspointaccount",
 ];
 
-/// Whether a statement lets the public in.
+/// Whether a statement grants public access.
 pub(super) fn is_public(statement: &Statement) -> bool {
     let names_public = statement.principals.as_ref().is_some_and(|principals| {
         principals.is_negated

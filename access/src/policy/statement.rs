@@ -1,4 +1,4 @@
-//! One statement of a policy.
+//! Parsing and matching of policy statements.
 
 use super::arn::Arn;
 use super::bigrams::{Bigrams, PreparedRequest};
@@ -12,15 +12,15 @@ use crate::Request;
 /// What a policy is attached to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum PolicyKind {
-    /// A user, a group, a role or a session: it names no principal.
+    /// A user, group, role or session. The policy names no principal.
     Identity,
     /// A bucket.
     Resource,
-    /// A role, of which it says who may assume it: it names no resource.
+    /// A role, as its trust policy. The policy names no resource.
     Trust,
 }
 
-/// A list of which one has to match, or none.
+/// Matches if any entry matches or, when negated, if none does.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct MatchList<T> {
     pub(super) list: Box<[T]>,
@@ -33,26 +33,25 @@ impl<T> MatchList<T> {
     }
 }
 
-/// One statement.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Statement {
-    /// `statement "ReadOnly"`, or by its place: `statement 2`.
+    /// `statement "ReadOnly"`, or its position if it has no `Sid`: `statement 2`.
     pub(super) label: Box<str>,
     pub(super) sid: Option<Box<str>>,
     pub(super) allows: bool,
-    /// `None`: who has the policy.
+    /// `None` in identity policies, which apply to their holder.
     pub(super) principals: Option<MatchList<PolicyPrincipal>>,
-    /// In lower case, as the request's has to be.
+    /// In lower case; the request's action must be too.
     pub(super) actions: MatchList<Pattern>,
-    /// `None`: what the policy is attached to.
+    /// `None` in trust policies, which apply to their role.
     pub(super) resources: Option<MatchList<Arn>>,
-    /// What stands in every resource that it is about.
+    /// Bigrams that occur in every matching resource.
     resource_bigrams: Bigrams,
     pub(super) conditions: Box<[Condition]>,
 }
 
 impl Statement {
-    /// Reads the statement at this place, counted from 1.
+    /// Parses a statement. `position` is 1-based.
     pub(super) fn parse(
         json: &Json,
         position: usize,
@@ -89,7 +88,7 @@ impl Statement {
         })
     }
 
-    /// Whether it is about this request; who asks aside.
+    /// Whether the action, resource and conditions match the request. The principal is not checked.
     pub(super) fn covers(&self, query: &PreparedRequest<'_>) -> bool {
         let request = &query.request;
         self.resource_bigrams.is_subset_of(&query.resource)
@@ -106,7 +105,7 @@ impl Statement {
         self.actions.matches(|pattern| pattern.matches_action(action))
     }
 
-    /// How it names who asks, if it does.
+    /// Returns how the statement matches the requester, if it does.
     pub(super) fn principal_match(&self, request: &Request<'_>) -> Option<PrincipalMatch> {
         match &self.principals {
             None => Some(PrincipalMatch::Direct),
@@ -137,7 +136,7 @@ const ELEMENTS: [&str; 9] = [
     "Condition",
 ];
 
-/// The elements of a statement, as they were written.
+/// The unparsed elements of a statement.
 struct Elements<'a>(&'a [(String, Json)]);
 
 impl<'a> Elements<'a> {
@@ -145,7 +144,7 @@ impl<'a> Elements<'a> {
         self.0.iter().find(|(known, _)| known == name).map(|(_, value)| value)
     }
 
-    /// An element, or its opposite, and whether it is that; not both.
+    /// Returns the element or its negated form, and whether it is negated. Fails if both are present.
     fn either(
         &self,
         name: &'static str,

@@ -1,14 +1,14 @@
-//! Numbers, dates, addresses and bytes, as conditions compare them.
+//! Parsers for the numbers, dates, booleans and IP networks in conditions.
 
 use std::net::IpAddr;
 use time::{Date, Month};
 
-/// So many parts has one, of a number and of a second: all comparisons are of integers.
+/// Fixed-point scale of numbers and seconds, so that all comparisons use integers.
 const SCALE: i128 = 1_000_000_000;
 const FRACTION_DIGITS_MAX: usize = 9;
 const INTEGER_DIGITS_MAX: usize = 20;
 
-/// A decimal number, in billionths.
+/// Parses a decimal number into billionths.
 pub(super) fn number(text: &str) -> Option<i128> {
     let (is_negative, digits) = match text.strip_prefix('-') {
         Some(digits) => (true, digits),
@@ -26,8 +26,7 @@ pub(super) fn number(text: &str) -> Option<i128> {
     Some(if is_negative { -value } else { value })
 }
 
-/// A moment, in billionths of a second since 1970: `2024`, `2024-05`, `2024-05-01`, `2024-05-01T10:00Z`, `2024-05-01T10:00:00.5+02:00`,
-/// or seconds since 1970.
+/// Parses a time into nanoseconds since the Unix epoch. Accepts `2024`, `2024-05`, `2024-05-01`, `2024-05-01T10:00Z`, `2024-05-01T10:00:00.5+02:00`, or epoch seconds.
 pub(super) fn date(text: &str) -> Option<i128> {
     if !text.contains('-') && text.len() != 4 || text.starts_with('-') {
         return number(text);
@@ -47,7 +46,7 @@ pub(super) fn date(text: &str) -> Option<i128> {
     Some(midnight + clock.map_or(Some(0), time_of_day)?)
 }
 
-/// `10:00Z`, `10:00:00+02:00`, `10:00:00.5Z`
+/// Parses `10:00Z`, `10:00:00+02:00` or `10:00:00.5Z` into nanoseconds since midnight UTC.
 fn time_of_day(text: &str) -> Option<i128> {
     let at = text.find(['Z', '+', '-'])?;
     let (clock, zone) = text.split_at(at);
@@ -78,14 +77,14 @@ fn digits(text: &str, count: usize) -> Option<u32> {
     are_digits.then(|| text.parse().ok()).flatten()
 }
 
-/// `true` or `false`.
+/// Parses `true` or `false`, ignoring case.
 pub(super) fn boolean(text: &str) -> Option<bool> {
     [("true", true), ("false", false)]
         .into_iter()
         .find_map(|(name, value)| text.eq_ignore_ascii_case(name).then_some(value))
 }
 
-/// Addresses that begin alike.
+/// An IP network in CIDR notation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Network {
     address: IpAddr,
@@ -93,7 +92,7 @@ pub struct Network {
 }
 
 impl Network {
-    /// `203.0.113.0/24`, `2001:db8::/32`, or one address.
+    /// Parses `203.0.113.0/24`, `2001:db8::/32`, or a single address.
     pub fn parse(text: &str) -> Option<Self> {
         let (address, prefix) = text.split_once('/').map_or((text, None), |(ip, prefix)| (ip, Some(prefix)));
         let address: IpAddr = address.parse().ok()?;
@@ -108,7 +107,7 @@ impl Network {
         (prefix <= bits).then_some(Self { address, prefix })
     }
 
-    /// Whether an address is among them. One of IPv4 that is written as one of IPv6 is one of IPv4.
+    /// IPv4-mapped IPv6 addresses are treated as IPv4.
     pub fn contains(&self, address: IpAddr) -> bool {
         match (self.address, address.to_canonical()) {
             (IpAddr::V4(own), IpAddr::V4(other)) => {
@@ -123,7 +122,7 @@ impl Network {
         }
     }
 
-    /// Whether S3 takes it for the public: broader than /8 or, of IPv6, than /32.
+    /// Whether S3 considers the network public: broader than /8 for IPv4, or /32 for IPv6.
     pub(super) fn is_public(&self) -> bool {
         match self.address {
             IpAddr::V4(_) => self.prefix < 8,

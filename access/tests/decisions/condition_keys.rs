@@ -1,10 +1,10 @@
-//! The table of condition keys against Amazon's documentation, and the validation that rests on it.
+//! Checks the condition key table against Amazon's documentation, and tests the validation based on it.
 
 use crate::scenario::{Scenario, context, document, user};
 use tenfour_access::condition_keys::{Availability, applies_to, availability, with_dependents};
 use tenfour_access::{Policy, Principal};
 
-/// Keys that Amazon lists for an action that exists here, for features that do not.
+/// Keys that Amazon lists for supported actions, but that belong to unsupported features.
 const UNSUPPORTED: [&str; 14] = [
     "aws:ResourceTag/team",
     "s3:AccessGrantsInstanceArn",

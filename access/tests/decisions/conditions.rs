@@ -1,9 +1,8 @@
-//! Conditions, resources and variables.
+//! Tests of conditions, resource patterns and policy variables.
 
 use crate::scenario::{Scenario, context, session, user};
 
-/// The heading in <https://docs.aws.amazon.com/IAM/latest/UserGuide/reference_policies_elements_condition_operators.html>, the condition,
-/// the request's keys, and whether it holds.
+/// The heading in <https://docs.aws.amazon.com/IAM/latest/UserGuide/reference_policies_elements_condition_operators.html>, the condition, the request's keys, and the expected result.
 type Case = (&'static str, &'static str, &'static [(&'static str, &'static str)], bool);
 
 const OPERATORS: &[Case] = &[
@@ -257,7 +256,7 @@ const OPERATORS: &[Case] = &[
     ),
 ];
 
-/// The same for <https://docs.aws.amazon.com/IAM/latest/UserGuide/reference_policies_multi-value-conditions.html>.
+/// Cases from <https://docs.aws.amazon.com/IAM/latest/UserGuide/reference_policies_multi-value-conditions.html>.
 const SETS: &[Case] = &[
     (
         "every requested attribute is listed",
@@ -331,7 +330,7 @@ fn operators_hold_as_documented() {
     }
 }
 
-/// What is not understood of a request neither allows anything nor keeps anything from being denied.
+/// An unparsable request value neither satisfies an `Allow` nor evades a `Deny`.
 #[test]
 fn unparsable_values_fail_closed() {
     let cases: [(&str, &[(&str, &str)]); 6] = [
@@ -348,7 +347,7 @@ fn unparsable_values_fail_closed() {
     }
 }
 
-/// The heading, the document's version, the resource that it names, the one that is asked for, and whether it is one of them.
+/// Each case has a heading, the policy version, the resource pattern, the requested resource, and whether they match.
 #[test]
 fn resources_match_as_documented() {
     // https://docs.aws.amazon.com/IAM/latest/UserGuide/reference_policies_elements_resource.html

@@ -1,4 +1,4 @@
-//! Which documents are policies, and what is said of those that are not.
+//! Tests of policy validation and its error messages.
 
 use crate::scenario::document;
 use tenfour_access::{Policy, PolicyError};
@@ -7,7 +7,7 @@ fn error(result: Result<Policy, PolicyError>) -> String {
     result.map_or_else(|error| error.to_string(), |_| "no error".to_owned())
 }
 
-/// <https://docs.aws.amazon.com/IAM/latest/UserGuide/reference_policies_grammar.html>; the words are those of Amazon's answers, where it has any.
+/// <https://docs.aws.amazon.com/IAM/latest/UserGuide/reference_policies_grammar.html>. The messages are Amazon's where it has any.
 #[test]
 fn invalid_identity_policies_are_rejected() {
     let rest = r#""Effect": "Allow", "Action": "s3:*", "Resource": "*""#;
@@ -195,7 +195,7 @@ fn invalid_trust_policies_are_rejected() {
     }
 }
 
-/// A statement may stand alone, and so may every value of a list.
+/// A single statement or value is equivalent to a list of one.
 #[test]
 fn single_values_equal_one_element_lists() {
     let short =

@@ -1,4 +1,4 @@
-//! Properties of the decision over generated policies, principals and sessions. Identities come from a [`Directory`], as in a gateway.
+//! Property tests of authorization over generated policies, principals and sessions. Identities come from a [`Directory`], as in a gateway.
 
 use proptest::prelude::*;
 use proptest::sample::select;
@@ -108,7 +108,7 @@ impl Case {
         (*directory.identity_for_session(&session).unwrap()).clone()
     }
 
-    /// With public access blocked.
+    /// Authorizes the request with public access blocked.
     fn allows(&self, caller: Caller) -> bool {
         let directory = self.directory();
         let identity = self.identity(&directory, caller);
@@ -143,7 +143,7 @@ impl Case {
         decide(&rules, &request).is_allowed
     }
 
-    /// Without the bucket policy's grants to these principals.
+    /// Returns the case without the bucket policy's grants to these principals.
     fn without_grants_to(&self, principals: &[&str]) -> Self {
         let mut case = self.clone();
         let is_named =

@@ -1,4 +1,4 @@
-//! What is decided when several policies have a say.
+//! Tests of decisions that involve several policies.
 
 use crate::scenario::{Scenario, context, root, session, user};
 use tenfour_access::{Policy, Principal};
@@ -7,7 +7,7 @@ const GET: &str = r#"{"Effect": "Allow", "Action": "s3:GetObject", "Resource": "
 const PUT: &str = r#"{"Effect": "Allow", "Action": "s3:PutObject", "Resource": "*"}"#;
 const DENY: &str = r#"{"Effect": "Deny", "Action": "s3:*", "Resource": "*"}"#;
 
-/// A statement of the bucket's policy for this principal.
+/// Builds a bucket policy statement for this principal.
 fn bucket(effect: &str, principal: &str) -> String {
     format!(
         r#"{{"Effect": "{effect}", {principal}, "Action": "s3:GetObject", "Resource": "arn:aws:s3:::data/*"}}"#
@@ -42,8 +42,7 @@ fn explicit_deny_always_wins() {
     assert!(none.can_get(&root()), "with the exception of the root user");
 }
 
-/// The same page: the intersection of identity-based policies, boundary and session policies. Of the latter one is enough:
-/// Amazon Cognito gives its guests two, of which one allows them nothing but to send metrics.
+/// From the same page: permissions are the intersection of identity policies, boundary and session policies. One allowing session policy suffices: Amazon Cognito gives its guests two, one of which allows only sending metrics.
 #[test]
 fn boundaries_and_session_policies_restrict_access() {
     let none = Scenario::default();
@@ -79,12 +78,12 @@ fn boundaries_and_session_policies_restrict_access() {
     assert!(Scenario { session: &[GET], ..none }.can_get(&root()));
 }
 
-/// The same page, "Resource-based policies": whom the policy names decides whether boundary and session limit it.
+/// From the same page, "Resource-based policies": the principal that the policy names determines whether the boundary and session policies apply.
 #[test]
 fn bucket_policy_applies_to_named_principals() {
     let (alice, bob, job, anonymous) = (user("alice"), user("bob"), session(), Principal::anonymous());
     let account = "000000000000";
-    // The principal; whether it lets in alice, bob, the role's session, somebody without credentials.
+    // The principal, and whether it admits alice, bob, the role session and an anonymous requester.
     let cases = [
         (r#""*""#.to_owned(), [true, true, true, true]),
         (r#"{"AWS": "*"}"#.to_owned(), [true, true, true, true]),
@@ -103,7 +102,7 @@ fn bucket_policy_applies_to_named_principals() {
         (r#"{"CanonicalUser": "key-bob"}"#.to_owned(), [false, true, false, false]),
         (r#"{"AWS": "arn:aws:iam::111122223333:user/alice"}"#.to_owned(), [false; 4]),
         (r#"{"Service": "cloudtrail.amazonaws.com"}"#.to_owned(), [false; 4]),
-        // It leaves it to the account's own policies.
+        // Naming the account delegates to its identity policies.
         (format!(r#"{{"AWS": "{account}"}}"#), [false; 4]),
         (format!(r#"{{"AWS": "arn:aws:iam::{account}:root"}}"#), [false; 4]),
     ];
@@ -240,7 +239,7 @@ fn public_status_matches_s3() {
     assert!(!Policy::parse_bucket(&deny, "data").unwrap().is_public());
 }
 
-/// The same page, `RestrictPublicBuckets`: users of the account keep what a public policy gives them, and one that is not public stays in effect.
+/// From the same page, `RestrictPublicBuckets`: the account's users keep the access that a public policy grants, and a non-public policy stays in effect.
 #[test]
 fn restricted_bucket_denies_anonymous_access() {
     let public = allow(r#""*""#);

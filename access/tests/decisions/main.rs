@@ -1,5 +1,4 @@
-//! Policies and decisions: tables of cases, each with the place in Amazon's documentation that it stands for, and an evaluator that is slow
-//! and obvious, for any policies and requests.
+//! Tests of policies and decisions: tables of cases that cite Amazon's documentation, and a naive reference evaluator for arbitrary policies and requests.
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
 
 mod condition_keys;

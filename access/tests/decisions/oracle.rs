@@ -1,5 +1,4 @@
-//! The evaluator against one that is slow and obvious: it reads the JSON anew for each question, tries every way in which a wildcard can match,
-//! and knows nothing of the other's code.
+//! Compares the policy evaluator with a slow, simple reference implementation that shares no code with it. The reference reads the JSON for each request and matches wildcards by exhaustive backtracking.
 
 use crate::scenario::{Scenario, context, root, session, user};
 use proptest::prelude::*;
@@ -7,7 +6,7 @@ use proptest::sample::select;
 use serde_json::{Value, json};
 use tenfour_access::{Context, Principal, PrincipalKind};
 
-/// Every way in which the text can be what the pattern says.
+/// Matches `text` against a wildcard pattern by exhaustive backtracking.
 fn glob_match(pattern: &[char], text: &[char]) -> bool {
     match pattern.split_first() {
         None => text.is_empty(),
@@ -29,7 +28,6 @@ fn texts(value: &Value) -> Vec<&str> {
     }
 }
 
-/// Who asks for what.
 #[derive(Clone, Debug)]
 struct TestRequest {
     principal: Principal,
@@ -47,7 +45,7 @@ impl TestRequest {
         self.keys.iter().filter(|(known, _)| *known == key).map(|(_, value)| *value).collect()
     }
 
-    /// A pattern with the user's name in it, or nothing where there is no name.
+    /// Expands `${aws:username}` in `pattern`. Returns `None` if the pattern uses it and the principal has no name.
     fn substitute(&self, pattern: &str) -> Option<String> {
         match &self.principal.name {
             Some(name) => Some(pattern.replace("${aws:username}", name)),
@@ -81,7 +79,7 @@ impl TestRequest {
         }
     }
 
-    /// Whether a statement is about it; who asks aside.
+    /// Returns whether the statement's action, resource and conditions match this request. Ignores the principal.
     fn is_covered(&self, statement: &Value) -> bool {
         let action = |pattern: &str| matches_glob(&pattern.to_lowercase(), &self.action.to_lowercase());
         let resource = |pattern: &str| {
@@ -104,7 +102,7 @@ impl TestRequest {
         actions && resources && conditions
     }
 
-    /// 0: not at all, 1: by its account, 2: by its role, 3: itself, or as everybody.
+    /// Returns how the principal is matched: 0 for no match, 1 by account, 2 by role, 3 by its own ARN or `*`.
     fn match_strength(&self, principals: &Value) -> u8 {
         let principal = &self.principal;
         let of = |name: &str| match name {
@@ -130,7 +128,7 @@ impl TestRequest {
     }
 }
 
-/// The policies of one question.
+/// The policies that apply to one request.
 #[derive(Clone, Debug)]
 struct Policies {
     identity: Vec<Value>,
@@ -313,7 +311,7 @@ proptest! {
     }
 }
 
-/// What takes a matcher that tries everything for ever: the time is the text's length times the pattern's, at most.
+/// This input would take a backtracking matcher exponential time. Matching must be O(text length × pattern length).
 #[test]
 fn wildcards_take_no_exponential_time() {
     let pattern = format!("{}b", "*a".repeat(120));

@@ -1,4 +1,4 @@
-//! Principals are bound to ids when a policy is stored, and statements that can never apply are found.
+//! Tests that principals are bound to ids when a policy is stored, and that statements that can never apply are reported.
 
 use crate::scenario::document;
 use std::collections::BTreeMap;
@@ -7,7 +7,7 @@ use tenfour_access::{ApplicablePolicies, Context, Directory, NamedPolicy, Policy
 
 const IAM: &str = "arn:aws:iam::000000000000";
 
-/// One user, and the role `Reader`.
+/// Builds a directory with one user and the role `Reader`.
 fn directory(name: &str, path: &str, id: &str) -> Directory {
     let entity = |name: &str, path: &str, id: &str| {
         format!(r#"{{"entity": {{"name": "{name}", "path": "{path}", "id": "{id}"}}}}"#)

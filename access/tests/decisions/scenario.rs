@@ -1,4 +1,4 @@
-//! Who asks for what, under which policies.
+//! Test fixtures: principals, request contexts and sets of policies.
 
 use std::sync::Arc;
 use tenfour_access::{
@@ -6,7 +6,6 @@ use tenfour_access::{
     decide,
 };
 
-/// A user of the cluster.
 pub fn user(name: &str) -> Principal {
     Principal {
         kind: PrincipalKind::User,
@@ -32,7 +31,6 @@ pub fn session() -> Principal {
     }
 }
 
-/// The administrator.
 pub fn root() -> Principal {
     let arn = format!("arn:aws:iam::{ACCOUNT}:root");
     Principal { kind: PrincipalKind::Root, arn, name: None, ..user("root") }
@@ -46,7 +44,7 @@ pub fn context(keys: &[(&str, &str)]) -> Context {
     context
 }
 
-/// All that has a say, as statements: `""` is no policy.
+/// The policies that apply to a request, each given as JSON statements. `""` means no policy.
 #[derive(Clone, Copy, Default)]
 pub struct Scenario<'a> {
     pub identity: &'a str,
@@ -58,7 +56,7 @@ pub struct Scenario<'a> {
     pub restricts_public: bool,
 }
 
-/// A document of these statements.
+/// Wraps `statements` in a policy document.
 pub fn document(statements: &str) -> String {
     format!(r#"{{"Version": "2012-10-17", "Statement": [{statements}]}}"#)
 }
@@ -86,7 +84,7 @@ impl Scenario<'_> {
         decide(&rules, &Request { principal, action, resource, context })
     }
 
-    /// Whether somebody may read an object of the bucket `data`.
+    /// Returns whether `principal` may read an object in the bucket `data`.
     pub fn can_get(&self, principal: &Principal) -> bool {
         self.decide(principal, "s3:GetObject", "arn:aws:s3:::data/a", &Context::default()).is_allowed
     }

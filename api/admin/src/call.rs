@@ -1,4 +1,4 @@
-//! A call as those who answer it see it.
+//! A parsed and authenticated API call, as passed to handlers.
 
 use crate::response::ApiError;
 use crate::service::Service;
@@ -11,7 +11,7 @@ use tenfour_ops::dates::iso_date;
 use tenfour_ops::now_ms;
 use tenfour_ops::requester::{RequestContext, Requester};
 
-/// Whose call it is, by the version of the API that it names.
+/// Determines the service, IAM or STS, from the `Version` parameter.
 pub(super) fn service(parameters: &Parameters) -> Result<Service, ApiError> {
     match parameters.get("Version") {
         Some("2010-05-08") => Ok(Service::Iam),
@@ -28,26 +28,25 @@ pub(super) fn service(parameters: &Parameters) -> Result<Service, ApiError> {
     }
 }
 
-/// A call whose signature was verified, if it has one.
+/// An API call whose signature, if it has one, has been verified.
 pub struct Call {
-    /// What is to be done, such as `CreateUser`.
+    /// The operation name, such as `CreateUser`.
     pub action: String,
-    /// With what.
     pub parameters: Parameters,
-    /// Who signed it; `None` when nobody did.
+    /// The signer, or `None` for an unsigned call.
     pub requester: Option<Requester>,
-    /// The same, with its policies.
+    /// The signer's principal and policies.
     pub identity: Option<Arc<Identity>>,
-    /// The session, when temporary credentials signed it.
+    /// The session, if the call was signed with temporary credentials.
     pub session: Option<Arc<Session>>,
-    /// How it came.
+    /// How the request arrived, such as its source address and use of TLS.
     pub arrival: RequestContext,
-    /// What conditions of policies may ask about it.
+    /// Condition keys for policy evaluation.
     pub context: Context,
 }
 
 impl Call {
-    /// Who asks; an error when nobody signed.
+    /// Returns the signer, or an error if the call is unsigned.
     pub fn signer(&self) -> Result<(&Requester, &Arc<Identity>), ApiError> {
         self.requester.as_ref().zip(self.identity.as_ref()).ok_or_else(|| {
             let text = "Request is missing Authentication Token";
@@ -56,9 +55,9 @@ impl Call {
     }
 }
 
-/// The names and values of a call. Of a name that stands twice, the first value counts.
+/// The parameters of a call. If a name is repeated, the first value wins.
 ///
-/// Finding one takes no longer when there are thousands: strangers can send such calls.
+/// Lookups take constant time, because unauthenticated clients can send thousands of parameters.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Parameters(HashMap<String, String>);
 
@@ -73,17 +72,17 @@ impl FromIterator<(String, String)> for Parameters {
 }
 
 impl Parameters {
-    /// The value of a name, unless it is empty.
+    /// Returns a parameter's value, treating an empty value as absent.
     pub fn get(&self, name: &str) -> Option<&str> {
         self.get_raw(name).filter(|value| !value.is_empty())
     }
 
-    /// The value of a name, also an empty one.
+    /// Returns a parameter's value, even if it is empty.
     pub fn get_raw(&self, name: &str) -> Option<&str> {
         self.0.get(name).map(String::as_str)
     }
 
-    /// The value of a name that has to be there.
+    /// Returns a parameter's value, or a `ValidationError` if it is absent or empty.
     pub fn required(&self, name: &str) -> Result<&str, ApiError> {
         self.get(name).ok_or_else(|| {
             let text = format!(
@@ -93,13 +92,13 @@ impl Parameters {
         })
     }
 
-    /// The members of a list: `Name.member.1`, `Name.member.2` and so on.
+    /// Returns the members of a list: `Name.member.1`, `Name.member.2` and so on.
     pub fn list(&self, name: &str) -> Vec<&str> {
         let member = |index: usize| self.get(&format!("{name}.member.{index}"));
         (1..).map_while(member).collect()
     }
 
-    /// A field of the structures in a list: that of `Name.member.1.Field`, and so on, up to the first that has none.
+    /// Returns the given fields of each structure in a list (`Name.member.1.Field` and so on). Stops at the first member that has none of them.
     pub fn structures<const N: usize>(&self, name: &str, fields: [&str; N]) -> Vec<[Option<&str>; N]> {
         let member = |index: usize| {
             let values = fields.map(|field| self.get_raw(&format!("{name}.member.{index}.{field}")));
@@ -109,7 +108,7 @@ impl Parameters {
     }
 }
 
-/// What is known of every call.
+/// Builds the global condition keys that apply to every call.
 pub(super) fn context(parts: &Parts, arrival: &RequestContext) -> Context {
     let now_ms = now_ms();
     let mut context = Context::default();

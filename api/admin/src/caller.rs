@@ -1,4 +1,4 @@
-//! What conditions of policies may ask about who calls, and what these policies decide.
+//! Condition keys that describe the caller, and authorisation against the caller's policies.
 
 use crate::call::Call;
 use crate::response::ApiError;
@@ -8,10 +8,10 @@ use tenfour_access::{
 };
 use tenfour_ops::requester::Verdict;
 
-/// Names the tags that a session hands on to those that it begins. Of a call it says which ones the new session is to hand on.
+/// In a session, lists the tags that chained sessions inherit. In a call, lists the tags that the new session should pass on.
 pub const TRANSITIVE_TAG_KEYS: &str = "sts:TransitiveTagKeys";
 
-/// What is known of a call, with what the session brings that signed it, and the tags of who calls.
+/// Returns the call's condition keys, extended with the signing session's keys and the principal's tags.
 pub fn context(call: &Call, directory: &Directory, principal: &Principal) -> Context {
     let mut context = call.context.clone();
     let session_keys = call.session.iter().flat_map(|session| &session.context);
@@ -20,7 +20,7 @@ pub fn context(call: &Call, directory: &Directory, principal: &Principal) -> Con
     }
     for (name, value) in directory.tags_of(principal).into_iter().flatten() {
         let key = format!("aws:PrincipalTag/{name}");
-        // A session's own tags count for more than those of its role.
+        // Session tags override the role's tags.
         if context.get(&key).is_none() {
             context.add(&key, value.clone());
         }
@@ -28,7 +28,7 @@ pub fn context(call: &Call, directory: &Directory, principal: &Principal) -> Con
     context
 }
 
-/// Adds the tags of the user, role, policy or identity provider that a call is about.
+/// Adds the tags of the user, role, policy or identity provider that the call targets.
 pub fn add_resource_tags(context: &mut Context, tags: &BTreeMap<String, String>) {
     for (name, value) in tags {
         context.add(&format!("aws:ResourceTag/{name}"), value.clone());
@@ -36,7 +36,7 @@ pub fn add_resource_tags(context: &mut Context, tags: &BTreeMap<String, String>)
     }
 }
 
-/// What the policies of who calls say by themselves: root may, and everybody else needs one.
+/// Evaluates only the caller's own policies. Root is allowed implicitly; other principals need an explicit allow.
 pub fn evaluate_identity(identity: &Identity, action: &str, resource: &str, context: &Context) -> Decision {
     let Identity { principal, policies, boundary, session, .. } = identity;
     let rules = ApplicablePolicies {
@@ -48,7 +48,7 @@ pub fn evaluate_identity(identity: &Identity, action: &str, resource: &str, cont
     decide(&rules, &Request { principal, action, resource, context })
 }
 
-/// Refuses who may not, and tells the audit log what was decided.
+/// Authorises the call, and records the decision for the audit log. Fails with `AccessDenied`.
 pub fn authorise(
     call: &Call,
     identity: &Identity,

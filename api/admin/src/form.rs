@@ -1,4 +1,4 @@
-//! The body of a call: a form, limited and read whole, since its signature is over all of it.
+//! Reads the body of an API call. It is size-limited and fully buffered, because the signature covers all of it.
 
 use crate::call::Parameters;
 use crate::response::ApiError;
@@ -14,18 +14,17 @@ use tenfour_s3::body::memory::MemoryBudget;
 use tenfour_s3::body::progress::BodyProgress;
 use tenfour_s3::errors::Rejection;
 
-/// Longest form, bytes.
+/// Maximum size of a request body.
 const FORM_BYTES_MAX: u64 = 1 << 20;
-/// Most names in a form.
+/// Maximum number of parameters in a call.
 const PARAMETERS_MAX: usize = 10_000;
 
-/// A form as it came, and what it says.
+/// A raw request body and its parsed parameters.
 pub struct Form {
-    /// The body.
     pub bytes: Bytes,
-    /// Its names and values, and those of the query.
+    /// Parameters from the query string and the body.
     pub parameters: Parameters,
-    /// Its memory is taken for so long.
+    /// Holds the body's memory reservation until the form is dropped.
     _slot: Option<Arc<BodyState>>,
 }
 
@@ -37,7 +36,7 @@ pub async fn read(parts: &Parts, body: Incoming, memory: &MemoryBudget) -> Resul
     Ok(Form { parameters: parameters(&[query, body])?, bytes, _slot: slot })
 }
 
-/// Reads a call whose body is JSON. Its names and values are those of the query.
+/// Reads a call with a JSON body. Its parameters come only from the query string.
 pub async fn read_json(parts: &Parts, body: Incoming, memory: &MemoryBudget) -> Result<Form, ApiError> {
     let (bytes, slot) = read_limited_body(parts, body, memory).await?;
     let parameters = parameters(&[parts.uri.query().unwrap_or_default().as_bytes()])?;

@@ -42,23 +42,22 @@ use tenfour_s3::request::signature::RequestRules;
 use tenfour_s3::request::{host, session};
 use tokio::sync::Mutex;
 
-/// Memory for all calls at once, bytes.
+/// Memory limit for all concurrent calls together.
 const MEMORY_BUDGET_BYTES: u64 = 16 << 20;
 
-/// Answers calls.
+/// Handles IAM, STS and admin API calls.
 struct Api {
     backend: Arc<dyn Backend>,
     users: ConnectedUsers,
     key_usage: KeyUsageRecorder,
     memory: MemoryBudget,
     issuers: Issuers,
-    /// Held by who changes users, groups, roles or policies.
+    /// Serialises changes to users, groups, roles and policies.
     change_lock: Mutex<()>,
     admin: Admin,
 }
 
 impl Api {
-    /// Over a backend.
     pub fn new(key_usage: KeyUsageRecorder, config: &HttpConfig, issuers: Issuers) -> Self {
         let backend = key_usage.backend().clone();
         let users = ConnectedUsers::new(backend.clone());
@@ -74,13 +73,11 @@ impl Api {
         }
     }
 
-    /// What the calls are about.
     pub fn backend(&self) -> &dyn Backend {
         &*self.backend
     }
 
-    /// Whether a request is one: S3 has no such forms, lists no buckets for an `Action`, and has no bucket whose name is `-`. Below the domain, a
-    /// path is a key.
+    /// Whether a request is an API call. This is unambiguous: S3 has no such forms, no `Action` parameter on ListBuckets, and no bucket named `-`. In a virtual-hosted request, the path is an object key.
     pub fn is_call(parts: &Parts, rules: &RequestRules) -> bool {
         if parts.uri.path().starts_with(admin::PREFIX) {
             return !host::is_virtual_hosted(&parts.headers, rules);
@@ -93,7 +90,7 @@ impl Api {
             })
         };
         let query_has = |name| Query::parse(parts.uri.query()).is_some_and(|query| query.has(name));
-        // With buckets in the names of hosts, S3's own forms come here too, and name what they are about in the query.
+        // With virtual-hosted buckets, S3's own POST requests also have the path `/`, and name their subresource in the query.
         let has_only_signature_parameters = || {
             let query = Query::parse(parts.uri.query());
             query.is_some_and(|query| query.pairs().all(|(name, _)| name.starts_with("X-Amz-")))
@@ -104,7 +101,7 @@ impl Api {
                 || parts.method == Method::GET && query_has("Action") && query_has("Version"))
     }
 
-    /// Answers a call.
+    /// Handles a call.
     pub async fn handle(&self, mut parts: Parts, body: Incoming) -> Result<HttpResponse, Rejection> {
         let arrival = parts.extensions.get().cloned().unwrap_or_else(|| RequestContext::new(None, ""));
         if parts.uri.path().starts_with(admin::PREFIX) {
@@ -130,7 +127,7 @@ impl Api {
         })
     }
 
-    /// The call, if who signed it is known.
+    /// Authenticates the request, and builds the `Call`.
     async fn call(
         &self,
         parts: &mut Parts,
@@ -158,7 +155,7 @@ impl Api {
         Ok(Call { action, parameters: form.parameters, requester, identity, session, arrival, context })
     }
 
-    /// Who asks, by the cached version, or by the newest when that one does not know.
+    /// Looks up the caller in the cached configuration, refreshing it if that fails.
     async fn identity(&self, requester: &Requester) -> Result<Arc<tenfour_access::Identity>, ApiError> {
         match requester.identity(&self.backend.config()) {
             Ok(identity) => Ok(identity),

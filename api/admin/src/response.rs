@@ -1,4 +1,4 @@
-//! Answers of the query protocol. All text is escaped as it is written.
+//! XML responses and errors of the AWS query protocol. All text is escaped as it is written.
 
 use crate::service::Service;
 use bytes::Bytes;
@@ -14,23 +14,23 @@ use tenfour_s3::response::xml;
 
 const REQUEST_ID: HeaderName = HeaderName::from_static("x-amzn-requestid");
 
-/// Elements, one after the other: the content of an answer, or of an element in it.
+/// A builder for a sequence of XML elements: the content of a response or of one element.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Xml(String);
 
 impl Xml {
-    /// Nothing but a text. Characters that XML does not allow are replaced: one of them in a stored description would break a whole listing.
+    /// Creates a text node. Characters that XML forbids are replaced, because one of them in a stored description would break a whole listing.
     pub fn plain(text: &str) -> Self {
         let is_forbidden = |character| matches!(character, '\0'..='\x08' | '\x0b' | '\x0c' | '\x0e'..='\x1f' | '\u{fffe}' | '\u{ffff}');
         Self(escape(text).replace(is_forbidden, "\u{fffd}"))
     }
 
-    /// With an element that has a text.
+    /// Appends an element with text content.
     pub fn text(self, name: &str, text: impl AsRef<str>) -> Self {
         self.element(name, Self::plain(text.as_ref()))
     }
 
-    /// With an element that has a text, if there is one.
+    /// Appends an element with text content, unless `text` is `None`.
     pub fn optional_text(self, name: &str, text: Option<impl AsRef<str>>) -> Self {
         match text {
             Some(text) => self.text(name, text),
@@ -38,31 +38,31 @@ impl Xml {
         }
     }
 
-    /// With these elements behind it.
+    /// Appends the elements of `more`.
     pub fn append(mut self, more: Self) -> Self {
         self.0.push_str(&more.0);
         self
     }
 
-    /// With an element that has others.
+    /// Appends an element with nested content.
     pub fn element(mut self, name: &str, content: Self) -> Self {
         self.0.push_str(&format!("<{name}>{}</{name}>", content.0));
         self
     }
 
-    /// With a list: an element with a `member` for each.
+    /// Appends a list element with one `member` child per item.
     pub fn members(self, name: &str, members: impl IntoIterator<Item = Self>) -> Self {
         let list = members.into_iter().fold(Self::default(), |list, member| list.element("member", member));
         self.element(name, list)
     }
 
-    /// With a list of texts.
+    /// Appends a list element with one text `member` per item.
     pub fn texts(self, name: &str, texts: impl IntoIterator<Item = impl AsRef<str>>) -> Self {
         self.members(name, texts.into_iter().map(|text| Self::plain(text.as_ref())))
     }
 }
 
-/// Why a call was refused or failed.
+/// An error response of the IAM, STS or admin API.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ApiError {
     code: Cow<'static, str>,
@@ -71,7 +71,7 @@ pub struct ApiError {
 }
 
 impl ApiError {
-    /// By Amazon's code and its HTTP status.
+    /// Creates an error from an AWS error code, HTTP status and message.
     pub fn new(
         code: impl Into<Cow<'static, str>>,
         status: u16,
@@ -80,12 +80,11 @@ impl ApiError {
         Self { code: code.into(), status, message: message.into() }
     }
 
-    /// Its code, its HTTP status, and its words.
+    /// Returns the error code, HTTP status and message.
     pub fn parts(&self) -> (&str, u16, &str) {
         (&self.code, self.status, &self.message)
     }
 
-    /// Amazon's code.
     #[cfg(test)]
     pub fn code(&self) -> &str {
         &self.code
@@ -116,7 +115,6 @@ impl From<OpError> for ApiError {
     }
 }
 
-/// The answer to a call that was done.
 pub(super) fn success_response(service: Service, action: &str, result: &Xml, id: &str) -> HttpResponse {
     let metadata = Xml::default().text("RequestId", id);
     let content = Xml::default()
@@ -125,7 +123,6 @@ pub(super) fn success_response(service: Service, action: &str, result: &Xml, id:
     xml_response(service, &format!("{action}Response"), &content, StatusCode::OK, id)
 }
 
-/// The answer to one that was not.
 pub(super) fn error_response(service: Service, error: &ApiError, id: &str) -> HttpResponse {
     let status = StatusCode::from_u16(error.status).unwrap_or(StatusCode::BAD_REQUEST);
     let kind = if status.is_server_error() { "Receiver" } else { "Sender" };

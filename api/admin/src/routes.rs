@@ -16,11 +16,11 @@ use tenfour_s3::routes::{ApiRoutes, ConsoleRoutes, RouteProvider};
 /// Configures the routes that a listener serves in addition to S3.
 #[derive(Debug, Clone, Default)]
 pub struct AdminConfig {
-    /// The names of identity providers' hosts may stand for addresses that only this machine reaches; not by default.
+    /// Whether identity providers' host names may resolve to loopback or link-local addresses; off by default.
     pub local_identity_providers: bool,
     /// Connection settings of identity providers with a private CA or a token; none by default.
     pub identity_providers: Vec<IdentityProviderConfig>,
-    /// What is served beside S3 where this is the console's own listener; nothing by default.
+    /// Set if this is the console's listener.
     pub console: Option<ConsoleConfig>,
 }
 

@@ -1,6 +1,6 @@
-//! The two services that take calls of this kind.
+//! The two services that use the AWS query protocol.
 
-/// Whose API a call belongs to.
+/// The service that a call is addressed to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Service {
     /// Users, groups, roles and policies.
@@ -10,7 +10,7 @@ pub enum Service {
 }
 
 impl Service {
-    /// As the scope of a signature names it.
+    /// Service name in a signature's credential scope.
     pub fn name(self) -> &'static str {
         match self {
             Self::Iam => "iam",
@@ -18,7 +18,7 @@ impl Service {
         }
     }
 
-    /// Of its answers.
+    /// XML namespace of the service's responses.
     pub fn namespace(self) -> &'static str {
         match self {
             Self::Iam => "https://iam.amazonaws.com/doc/2010-05-08/",

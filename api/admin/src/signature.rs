@@ -1,6 +1,6 @@
-//! The signature of a call, which the S3 library cannot verify: version 4, in a header or in the query, over method, path, query, headers and body.
+//! Verifies Signature Version 4 for API calls, which the S3 library cannot do. The signature is in a header or the query, and covers the method, path, query, headers and body.
 //!
-//! A region is part of the scope, and any will do: IAM's is us-east-1, wherever the cluster says it is.
+//! Any region is accepted in the scope, because IAM clients sign for us-east-1 regardless of the cluster's region.
 
 use crate::response::ApiError;
 use hyper::http::request::Parts;
@@ -17,18 +17,16 @@ use time::{Duration, OffsetDateTime, PrimitiveDateTime};
 /// `20261123T071954Z`.
 const TIMESTAMP_FORMAT: &[BorrowedFormatItem<'_>] =
     format_description!("[year][month][day]T[hour][minute][second]Z");
-/// Most headers that a signature may cover.
+/// Maximum number of signed headers.
 const SIGNED_HEADERS_MAX: usize = 200;
 
-/// Who signed.
+/// The credentials that signed a request.
 pub struct Signer {
-    /// The access key.
     pub access_key: String,
-    /// Its secret.
     pub secret_key: String,
 }
 
-/// What a request says of its signature.
+/// The signature fields of a request.
 struct SignatureParams {
     access_key: String,
     /// `date/region/service/aws4_request`.
@@ -36,11 +34,11 @@ struct SignatureParams {
     signed_headers: Vec<String>,
     signature: String,
     timestamp: String,
-    /// How long it is valid, of one in the query.
+    /// Validity period, for a signature in the query.
     expires: Option<Duration>,
 }
 
-/// Who signed a call; `None` when nobody did.
+/// Verifies the signature and returns its signer, or `None` for an unsigned call.
 pub async fn signer(
     parts: &Parts,
     body: &[u8],
@@ -67,12 +65,12 @@ pub async fn signer(
     Ok(Some(Signer { access_key: claim.access_key, secret_key: secret_key.expose().to_owned() }))
 }
 
-/// Nobody has the access key, or its user is disabled.
+/// The error for an unknown access key or a disabled user.
 pub fn unknown_key() -> ApiError {
     ApiError::new("InvalidClientTokenId", 403, "The security token included in the request is invalid.")
 }
 
-/// What S3 says of a wrong token, as IAM and STS say it.
+/// Converts S3's session token errors to their IAM and STS equivalents.
 pub fn token_error(error: Rejection) -> ApiError {
     match error.code() {
         "InvalidToken" | "InvalidAccessKeyId" => unknown_key(),
@@ -122,7 +120,7 @@ fn parse_query_signature(query: &Query) -> Result<SignatureParams, ApiError> {
     if value("X-Amz-Algorithm")? != ALGORITHM || query.has_duplicates() {
         return Err(incomplete(format!("Sign with {ALGORITHM}, and do not repeat query parameters.")));
     }
-    // As long as Amazon's signatures are valid unless they say so.
+    // The default is the same as in AWS.
     let expires = query.get("X-Amz-Expires").map_or(Some(900), |text| text.parse::<u32>().ok());
     let expires = expires.filter(|seconds| *seconds <= 7 * 24 * 3600);
     let expires =
@@ -193,7 +191,6 @@ fn check_time(claim: &SignatureParams, now: OffsetDateTime) -> Result<(), ApiErr
     Ok(())
 }
 
-/// What the signature is over.
 fn string_to_sign(
     parts: &Parts,
     query: &Query,
@@ -242,7 +239,7 @@ fn canonical_header(headers: &HeaderMap, name: &str) -> Result<String, ApiError>
     Ok(values.join(","))
 }
 
-/// Whether it is that of the secret, compared in constant time.
+/// Whether the signature was made with `secret_key`. Compares in constant time.
 fn signature_matches(secret_key: &str, claim: &SignatureParams, text: &str) -> bool {
     let given = hex::decode(&claim.signature).unwrap_or_default();
     SigningKey::for_scope(secret_key, &claim.scope).verify(text.as_bytes(), &given)
@@ -257,7 +254,7 @@ mod tests {
     const SCOPE: &str = "20150830/us-east-1/iam/aws4_request";
     const SIGNATURE: &str = "5d672d79c15b13162d9279b0855cfba6789a8edb4c82c400e06b5924a6f2b5d7";
 
-    /// The example of Amazon's manual.
+    /// The example request from the AWS documentation.
     fn example(signed: &str) -> Parts {
         let authorization = format!(
             "{ALGORITHM} Credential=AKIDEXAMPLE/{SCOPE}, SignedHeaders={signed}, Signature={SIGNATURE}"

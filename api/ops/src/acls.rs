@@ -1,4 +1,4 @@
-//! Which access control list buckets and objects get, by what a request asks for.
+//! Determines the ACLs of buckets and objects from requests.
 
 use crate::buckets::account;
 use crate::rejection::Rejection;
@@ -20,7 +20,7 @@ impl From<AclError> for Rejection {
     }
 }
 
-/// What a bucket with these settings says of lists.
+/// Extracts the ACL controls from a bucket's settings.
 pub fn controls(settings: &BucketSettings) -> AclControls {
     let public = PublicAccess::from_settings(settings);
     AclControls {
@@ -30,7 +30,7 @@ pub fn controls(settings: &BucketSettings) -> AclControls {
     }
 }
 
-/// Refuses grants to users who are not there, and to access keys of IAM's users: these are named by policies.
+/// Rejects grants to unknown users, and to access keys of IAM users, which only policies can name.
 fn check_grantees(requested: &RequestedAcl, config: &Config) -> Result<(), AclError> {
     let is_known = |id: &str| {
         let identity = directory(config).identity_for_key(id);
@@ -39,7 +39,7 @@ fn check_grantees(requested: &RequestedAcl, config: &Config) -> Result<(), AclEr
     if requested.users().all(is_known) { Ok(()) } else { Err(AclError::NoSuchUser) }
 }
 
-/// Puts the list that a new object is to have among its headers; without one it gets that of its writer alone.
+/// Validates the requested ACL of a new object and adds it to `headers`. Without one, the object gets its writer's private ACL.
 pub async fn admit(
     backend: &dyn Backend,
     access: &AccessRequest,
@@ -71,7 +71,7 @@ fn bucket_and_settings(
     Ok((bucket, settings))
 }
 
-/// The list that a bucket is to have from now on.
+/// Validates and returns the new ACL of a bucket.
 pub async fn for_bucket(
     backend: &dyn Backend,
     access: &AccessRequest,
@@ -83,7 +83,7 @@ pub async fn for_bucket(
     Ok(controls(&settings).bucket_acl(requested, &bucket.owner)?)
 }
 
-/// The list that an object with these attributes is to have from now on.
+/// Validates and returns the new ACL of an existing object.
 pub async fn for_object(
     backend: &dyn Backend,
     access: &AccessRequest,
@@ -97,7 +97,7 @@ pub async fn for_object(
     Ok(controls(&settings).object_acl(requested, &owner, &bucket.owner)?)
 }
 
-/// Says what a new bucket begins with: to whom its objects belong, whether the public can be let in, and its list.
+/// Authorizes CreateBucket, and initializes the new bucket's object ownership, public access block and ACL.
 pub async fn init_bucket(
     backend: &dyn Backend,
     (requester, name): (&Requester, &BucketName),
@@ -107,7 +107,7 @@ pub async fn init_bucket(
 ) -> Result<(), Rejection> {
     let config = backend.refresh_config().await?;
     let resource = format!("arn:aws:s3:::{name}");
-    // Decided first, because the audit log names a request by its first action.
+    // Authorize this first, because the audit log names a request by its first action.
     requester.authorise(&config, "s3:CreateBucket", &resource)?;
     let sets = [
         (ownership.is_some(), "s3:PutBucketOwnershipControls"),

@@ -1,23 +1,22 @@
-//! What each operation of S3 is in the language of policies, as Amazon's table "Actions, resources, and condition keys for Amazon S3" has it.
-//! An operation that is not here is the bucket owner's and root's alone.
+//! Maps S3 operations to IAM actions, following Amazon's table "Actions, resources, and condition keys for Amazon S3". Unlisted operations are restricted to the bucket owner and root.
 
 use crate::attributes::{LEGAL_HOLD, LOCK_MODE, LOCK_UNTIL, TAGGING};
 
-/// The actions of an operation: all of them have to be allowed.
+/// The actions that an operation requires. All of them must be allowed.
 pub type Actions = &'static [&'static str];
 
-/// Copies and uploads that begin are PUTs too.
+/// Also covers copies and multipart uploads.
 pub const PUT_OBJECT: &str = "s3:PutObject";
 /// Also needed by writes that compare the object's ETag.
 pub const GET_OBJECT: &str = "s3:GetObject";
-/// Lets somebody know which keys there are.
+/// Allows the requester to learn which keys exist.
 pub const LIST_BUCKET: &str = "s3:ListBucket";
-/// The same, of versions.
+/// Allows the requester to learn which versions exist.
 pub const LIST_VERSIONS: &str = "s3:ListBucketVersions";
-/// Lets a retention in governance mode be ended or shortened.
+/// Allows removing or shortening a governance-mode retention.
 pub const BYPASS_GOVERNANCE: &str = "s3:BypassGovernanceRetention";
 
-/// What an operation asks for. `is_version`: it names a version of its object by an id.
+/// Returns the actions that an operation requires. `is_version` is true if the request names a version id.
 pub fn for_operation(operation: &str, is_version: bool) -> Option<Actions> {
     let of_version = if is_version { for_version_operation(operation) } else { None };
     of_version.or_else(|| for_object_operation(operation)).or_else(|| for_bucket_operation(operation))
@@ -103,7 +102,7 @@ fn for_bucket_operation(operation: &str) -> Option<Actions> {
     })
 }
 
-/// Here an action's name is not that of its operation.
+/// Operations whose action names differ from their own.
 fn for_configuration_operation(operation: &str) -> Option<Actions> {
     Some(match operation {
         "GetBucketLifecycleConfiguration" => &["s3:GetLifecycleConfiguration"],
@@ -142,7 +141,7 @@ fn for_configuration_operation(operation: &str) -> Option<Actions> {
     })
 }
 
-/// Whether conditions may ask for what only the body of such a request says, or the source of a copy: it is decided when that was read.
+/// Whether authorization waits until the request body or the copy source has been read, because conditions may depend on it.
 pub fn is_authorised_after_body(operation: &str) -> bool {
     matches!(
         operation,
@@ -155,10 +154,10 @@ pub fn is_authorised_after_body(operation: &str) -> bool {
     )
 }
 
-/// What a PUT asks for besides, by what it says of its object. Headers by their lower-case names.
+/// Returns the extra actions that a PUT's headers require. `header` looks up a lower-case name.
 pub fn for_put_headers<T: AsRef<str>>(header: impl Fn(&str) -> Option<T>) -> Vec<&'static str> {
     let has = |names: &[&str]| names.iter().any(|name| header(name).is_some());
-    // These two give nobody anything.
+    // These two canned ACLs grant no additional access.
     let is_plain = |acl: &str| matches!(acl, "private" | "bucket-owner-full-control");
     let grants_access = header("x-amz-acl").is_some_and(|acl| !is_plain(acl.as_ref()))
         || has(&[
@@ -178,7 +177,7 @@ pub fn for_put_headers<T: AsRef<str>>(header: impl Fn(&str) -> Option<T>) -> Vec
     .collect()
 }
 
-/// Whether policies may bind an action to the tags that its object has (`s3:ExistingObjectTag`), and lists of grants of objects speak of it.
+/// Whether an action is subject to the existing object's tags (`s3:ExistingObjectTag`) and ACL.
 pub fn applies_to_existing_object(action: &str) -> bool {
     let name = action.strip_prefix("s3:").unwrap_or_default();
     let unversioned = name.replacen("ObjectVersion", "Object", 1);
@@ -202,7 +201,7 @@ pub fn is_upload_operation(operation: &str) -> bool {
     )
 }
 
-/// Whether whoever initiated a multipart upload may do this to it without a grant.
+/// Whether the initiator of a multipart upload may perform `action` on it without a grant.
 pub fn is_allowed_for_initiator(action: &str) -> bool {
     matches!(action, "s3:AbortMultipartUpload" | "s3:ListMultipartUploadParts")
 }

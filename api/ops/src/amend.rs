@@ -1,4 +1,4 @@
-//! Changes what a version has beside its bytes.
+//! Changes the attributes of an object version, such as its tags or ACL.
 
 use crate::requester::AccessRequest;
 use crate::transfer::{OpenBucket, ReadError, ReadRange};
@@ -8,10 +8,10 @@ use tenfour_metadata_client::api::IndexCommand;
 use tenfour_metadata_client::api::index::{AttributeChange, EventKind, IndexDone};
 use tenfour_types::{CommandId, ObjectKey, VersionId, VersionRef};
 
-/// So often is looked at the object anew: policies have begun to speak of its tags since the last time.
+/// Maximum number of attempts. A retry is needed when policies start to depend on the object's tags in the meantime.
 const ATTEMPTS_MAX: usize = 4;
 
-/// Changes one of its attributes; without a version, those of the current object. Says which version it is, where versions have ids.
+/// Applies `change` to a version, or to the current one if `version` is `None`. Returns the version id if the bucket is versioned.
 pub async fn version(
     backend: &dyn Backend,
     access: &AccessRequest,
@@ -23,7 +23,7 @@ pub async fn version(
     loop {
         let access = &*reading::with_object_state(backend, access, key, version).await?;
         let changed = if access.is_object_absent() {
-            // What is there now is another object than the one that was decided about.
+            // Any object that exists now is not the one that was authorized.
             Err(not_found_error(backend, access, key, version).await)
         } else {
             amend(backend, access, key, version, &change).await
@@ -35,7 +35,7 @@ pub async fn version(
     }
 }
 
-/// Why there is nothing to change.
+/// Determines which error to return for an absent object.
 async fn not_found_error(
     backend: &dyn Backend,
     access: &AccessRequest,
@@ -59,7 +59,7 @@ async fn amend(
     version: Option<VersionRef>,
     change: &AttributeChange,
 ) -> Result<Option<VersionId>, OpError> {
-    // Of the bucket by which the command was authorised last.
+    // Taken from the bucket state against which the command was last authorized.
     let has_versions = AtomicBool::new(false);
     let command = |bucket: &OpenBucket, _: CommandId| {
         has_versions.store(bucket.has_versions(), Ordering::Relaxed);

@@ -1,5 +1,4 @@
-//! What a version has beside its bytes and may change later: tags, retention, a legal hold, its storage class. Clients give it in headers,
-//! and it travels among those that an object keeps until it is stored.
+//! The mutable attributes of an object version: tags, retention, legal hold and storage class. Clients send them as headers, and they are carried among the object's headers until it is stored.
 
 use crate::dates::{iso_date, parse_iso_date};
 use crate::rejection::Rejection;
@@ -9,32 +8,28 @@ use tenfour_types::level::VERSIONS;
 use tenfour_types::{Attributes, Encryption, Headers, Level, Retention, RetentionMode, VersionId};
 use thiserror::Error;
 
-/// Tags, as a query.
+/// Tags, encoded as a URL query.
 pub const TAGGING: &str = "x-amz-tagging";
 /// `GOVERNANCE` or `COMPLIANCE`.
 pub const LOCK_MODE: &str = "x-amz-object-lock-mode";
-/// Until when the version is retained.
+/// The retain-until date.
 pub const LOCK_UNTIL: &str = "x-amz-object-lock-retain-until-date";
 /// `ON` or `OFF`.
 pub const LEGAL_HOLD: &str = "x-amz-object-lock-legal-hold";
-/// The class, as the client calls it.
 pub const STORAGE_CLASS: &str = "x-amz-storage-class";
-/// Which version it is.
 const VERSION_ID: &str = "x-amz-version-id";
-/// How many tags it has.
 const TAGGING_COUNT: &str = "x-amz-tagging-count";
-/// Whose it is, and its access control list. Clients ask for that in headers of other names, and none can send this one: it is not among those
-/// that objects keep.
+/// Internal header with the object's owner and ACL. Clients specify ACLs in other headers, and cannot send this one, since it is not among the headers that objects store.
 const ACL_HEADER: &str = "x-amz-access-control-policy";
-/// How its bytes are encrypted, with its wrapped key. No client can send this one either.
+/// Internal header with the encryption parameters and wrapped key. Clients cannot send it.
 const ENCRYPTION: &str = "x-tenfour-encryption";
-/// The key of SSE-KMS as the client named it, which an upload's parts are judged by. Objects do not keep it, and no client can send it.
+/// Internal header with the SSE-KMS key as the client named it, against which an upload's parts are checked. It is not stored with the object, and clients cannot send it.
 const KEY_NAME: &str = "x-tenfour-encryption-key-name";
 const NAMES: [&str; 5] = [TAGGING, LOCK_MODE, LOCK_UNTIL, LEGAL_HOLD, STORAGE_CLASS];
 
-/// The class of an object whose client named none.
+/// The default storage class.
 pub const STANDARD: &str = "STANDARD";
-/// Classes that clients may name: all of them are served alike. Those of archives are refused, since clients do not read from them at once.
+/// Accepted storage classes, which are all served alike. Archive classes are rejected, because clients do not expect to read from them directly.
 const CLASSES: [&str; 7] = [
     STANDARD,
     "REDUCED_REDUNDANCY",
@@ -45,20 +40,19 @@ const CLASSES: [&str; 7] = [
     "EXPRESS_ONEZONE",
 ];
 
-/// Most tags of an object, and of a bucket (the S3 limits).
+/// Maximum number of tags per object (the S3 limit).
 pub const OBJECT_TAGS_MAX: usize = 10;
-/// See [`OBJECT_TAGS_MAX`].
+/// Maximum number of tags per bucket (the S3 limit).
 pub const BUCKET_TAGS_MAX: usize = 50;
 const TAG_NAME_MAX: usize = 128;
 const TAG_VALUE_MAX: usize = 256;
 
-/// Whether a header of this lower-case name is one of these.
+/// Whether the lower-case header `name` carries an attribute.
 pub fn is_attribute(name: &str) -> bool {
     NAMES.contains(&name)
 }
 
-/// Takes them out of the headers that an object keeps. Those that none can have are left out: whoever takes headers from a client has
-/// [checked](check) them. How the object is encrypted always stays: nobody could read it else.
+/// Separates the attributes from the headers that an object stores. Invalid attributes are dropped, since client headers have already been [checked](check). The encryption parameters are always kept, because the object is unreadable without them.
 pub fn split(mut headers: Headers) -> (Headers, Attributes) {
     let attributes = check(&headers).unwrap_or_else(|_| Attributes {
         encryption: encryption(&headers).map(Box::new),
@@ -69,21 +63,21 @@ pub fn split(mut headers: Headers) -> (Headers, Attributes) {
     (headers, attributes)
 }
 
-/// Says to whom a new object belongs, and which grants its list has.
+/// Records the owner and ACL grants of a new object.
 pub fn put_acl(headers: &mut Headers, owner: String, grants: Option<String>) {
     let acl = serde_json::json!([owner, grants]).to_string();
     headers.0.retain(|(name, _)| name != ACL_HEADER);
     headers.0.push((ACL_HEADER.to_owned(), acl));
 }
 
-/// Says to whom a new object belongs, if that was not said yet.
+/// Records the owner of a new object, unless one is already set.
 pub fn put_owner(headers: &mut Headers, owner: Option<&str>) {
     if let Some(owner) = owner.filter(|_| headers.get(ACL_HEADER).is_none()) {
         put_acl(headers, owner.to_owned(), None);
     }
 }
 
-/// Says how a new object is encrypted.
+/// Records the encryption parameters of a new object.
 pub fn put_encryption(headers: &mut Headers, encryption: &Encryption) {
     let Encryption { kind, data_key, key_id, context, bucket_key } = encryption;
     let text = serde_json::json!([kind, BASE64.encode(data_key), key_id, context, bucket_key]).to_string();
@@ -91,25 +85,25 @@ pub fn put_encryption(headers: &mut Headers, encryption: &Encryption) {
     headers.0.push((ENCRYPTION.to_owned(), text));
 }
 
-/// How an object that headers speak of is encrypted.
+/// Returns the parameters that `put_encryption` recorded.
 pub fn encryption(headers: &Headers) -> Option<Encryption> {
     let (kind, data_key, key_id, context, bucket_key): (_, String, _, _, _) =
         serde_json::from_str(headers.get(ENCRYPTION)?).ok()?;
     Some(Encryption { kind, data_key: BASE64.decode(data_key).ok()?, key_id, context, bucket_key })
 }
 
-/// Says how the client named the key.
+/// Records the SSE-KMS key as the client named it.
 pub fn put_key_name(headers: &mut Headers, key_name: &str) {
     headers.0.retain(|(name, _)| name != KEY_NAME);
     headers.0.push((KEY_NAME.to_owned(), key_name.to_owned()));
 }
 
-/// How the client named the key, if it named one.
+/// Returns the name that `put_key_name` recorded.
 pub fn key_name(headers: &Headers) -> Option<&str> {
     headers.get(KEY_NAME)
 }
 
-/// Refuses them while older processes of the cluster would take them for headers.
+/// Rejects attributes while the cluster has older processes, which would treat them as ordinary headers.
 pub fn admit(headers: &Headers, level: Level) -> Result<(), LevelTooLow> {
     let has_attributes = || split(headers.clone()).1 != Attributes::default();
     let needs_level = |name: &str| is_attribute(name) || name == ENCRYPTION;
@@ -119,7 +113,7 @@ pub fn admit(headers: &Headers, level: Level) -> Result<(), LevelTooLow> {
     Ok(())
 }
 
-/// The cluster is being upgraded.
+/// The cluster's level does not support attributes yet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 #[error(
     "Tags, locks, storage classes and encryption need level {needed}, but the cluster is at level {level} during an upgrade. Send the request without them, or retry after the upgrade."
@@ -129,7 +123,7 @@ pub struct LevelTooLow {
     level: Level,
 }
 
-/// Puts them back.
+/// The inverse of `split`.
 pub fn join(mut headers: Headers, attributes: &Attributes) -> Headers {
     let mut add = |name: &str, value: String| headers.0.push((name.to_owned(), value));
     if !attributes.tags.is_empty() {
@@ -154,7 +148,7 @@ pub fn join(mut headers: Headers, attributes: &Attributes) -> Headers {
     headers
 }
 
-/// What answers say of a version, as headers; of its tags their number.
+/// Returns the response headers for a version's attributes. Of the tags, only the count is reported.
 pub fn response_headers(
     attributes: &Attributes,
     version_id: Option<VersionId>,
@@ -172,7 +166,7 @@ pub fn response_headers(
     others.into_iter().flatten().chain(lock.into_iter().flatten()).collect()
 }
 
-/// The attributes among headers, if they can be so.
+/// Parses and validates the attributes in `headers`.
 pub fn check(headers: &Headers) -> Result<Attributes, Rejection> {
     let retention = match (headers.get(LOCK_MODE), headers.get(LOCK_UNTIL)) {
         (None, None) => None,
@@ -208,12 +202,11 @@ pub fn check(headers: &Headers) -> Result<Attributes, Rejection> {
     Ok(attributes)
 }
 
-/// Whether headers ask for a lock.
+/// Whether the headers request a retention or legal hold.
 pub fn requests_lock(headers: &Headers) -> bool {
     [LOCK_MODE, LOCK_UNTIL, LEGAL_HOLD].iter().any(|name| headers.get(name).is_some())
 }
 
-/// The name of a mode.
 pub fn mode_name(mode: RetentionMode) -> &'static str {
     match mode {
         RetentionMode::Governance => "GOVERNANCE",
@@ -221,7 +214,6 @@ pub fn mode_name(mode: RetentionMode) -> &'static str {
     }
 }
 
-/// A mode by its name.
 pub fn parse_mode(name: &str) -> Result<RetentionMode, Rejection> {
     match name {
         "GOVERNANCE" => Ok(RetentionMode::Governance),
@@ -230,12 +222,12 @@ pub fn parse_mode(name: &str) -> Result<RetentionMode, Rejection> {
     }
 }
 
-/// How a legal hold is told.
+/// Formats a legal hold status.
 pub fn hold_name(is_held: bool) -> &'static str {
     if is_held { "ON" } else { "OFF" }
 }
 
-/// Whether a legal hold is on.
+/// Parses a legal hold status.
 pub fn parse_hold(status: &str) -> Result<bool, Rejection> {
     match status {
         "ON" => Ok(true),
@@ -250,7 +242,7 @@ fn parse_date(text: &str) -> Result<u64, Rejection> {
     ms.ok_or_else(|| Rejection::new("InvalidArgument", text))
 }
 
-/// Tags as a query: `name=value&…`.
+/// Encodes tags as a URL query: `name=value&…`.
 pub fn tag_query(tags: &[(String, String)]) -> String {
     form_urlencoded::Serializer::new(String::new()).extend_pairs(tags).finish()
 }
@@ -266,7 +258,7 @@ fn parse_tags(query: &str) -> Result<Vec<(String, String)>, Rejection> {
     Ok(tags)
 }
 
-/// Refuses tags that S3 does not allow.
+/// Validates tags against S3's rules.
 pub fn check_tags(tags: &[(String, String)], limit: usize) -> Result<(), Rejection> {
     if tags.len() > limit {
         let what = if limit == OBJECT_TAGS_MAX { "Object tags" } else { "Bucket tag count" };
@@ -291,7 +283,7 @@ pub fn check_tags(tags: &[(String, String)], limit: usize) -> Result<(), Rejecti
     Ok(())
 }
 
-/// Whether an earlier tag has this one's name.
+/// Whether an earlier tag has the same name as the one at `at`.
 fn is_repeated(tags: &[(String, String)], at: usize) -> bool {
     let name = tags.get(at).map(|(name, _)| name);
     tags.iter().take(at).any(|(known, _)| Some(known) == name)

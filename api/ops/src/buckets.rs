@@ -1,4 +1,4 @@
-//! Buckets: create, list, find, remove.
+//! Bucket operations: create, list, look up, configure and delete.
 
 use crate::requester::{AccessRequest, Requester, root};
 use crate::transfer::{AccessError, Authorise as _, OpenBucket};
@@ -14,19 +14,19 @@ use tenfour_metadata_client::api::{
 use tenfour_types::limits::LIST_KEYS_MAX;
 use tenfour_types::{BucketId, BucketName, ObjectKey, Versioning};
 
-/// Uploads that are let go at once: metadata batches what arrives together.
+/// Number of uploads aborted concurrently. The metadata service batches commands that arrive together.
 const CONCURRENT_ABORTS_MAX: usize = 64;
 
-/// Whose buckets somebody has: its own, or those of the account, which are root's.
+/// Returns the user that owns an identity's buckets: the identity itself, or root if it has no owner id.
 pub(super) fn account(config: &Config, identity: &Identity) -> Result<User, AccessError> {
     let owner_user = identity.owner.as_ref().and_then(|owner| config.users.get(owner));
     owner_user.or_else(|| root(config)).cloned().ok_or(AccessError::Denied)
 }
 
-/// Whose buckets somebody sees, and these (all buckets, for root and for users without buckets of their own), by name.
+/// Returns the requester's bucket owner and its buckets, sorted by name. Root, and users without buckets of their own, see all buckets.
 pub async fn list(backend: &dyn Backend, requester: &Requester) -> Result<(User, Vec<Bucket>), OpError> {
     if requester.is_anonymous() {
-        // No version lets everybody do that, so that no newer one is asked for.
+        // No configuration allows this anonymously, so reject it without a refresh.
         requester.authorise(&backend.config(), "s3:ListAllMyBuckets", "*")?;
     }
     let config = backend.refresh_config().await?;
@@ -36,7 +36,7 @@ pub async fn list(backend: &dyn Backend, requester: &Requester) -> Result<(User,
     Ok((user, buckets.into_iter().cloned().collect()))
 }
 
-/// Creates a bucket, which begins with settings: this user's, or root's when it has none of its own.
+/// Creates a bucket with initial settings. It belongs to the requester, or to root if the requester has no owner id.
 pub async fn create(
     backend: &dyn Backend,
     requester: &Requester,
@@ -52,7 +52,7 @@ pub async fn create(
     }
     let owner = account(&config, &identity)?.access_key;
     let created_ms = now_ms();
-    // What every level understands.
+    // Use the plain command if possible, since every level supports it.
     let command = if settings == BucketSettings::default() {
         ClusterCommand::CreateBucket { name, owner, created_ms }
     } else {
@@ -64,18 +64,18 @@ pub async fn create(
     }
 }
 
-/// The bucket as it is now.
+/// Looks up the bucket in the latest configuration.
 pub async fn find(backend: &dyn Backend, access: &AccessRequest) -> Result<Bucket, OpError> {
     Ok(access.check(&*backend.refresh_config().await?)?)
 }
 
-/// How the bucket treats its objects, as it is now.
+/// Returns the bucket's latest settings.
 pub async fn settings(backend: &dyn Backend, access: &AccessRequest) -> Result<Arc<BucketSettings>, OpError> {
     let config = backend.refresh_config().await?;
     Ok(config.settings_of(access.check(&config)?.id))
 }
 
-/// Changes that; in force on every gateway when it returns.
+/// Changes the bucket's settings. The change is in effect on every gateway when this returns.
 pub async fn change(
     backend: &dyn Backend,
     access: &AccessRequest,
@@ -85,12 +85,10 @@ pub async fn change(
     backend.cluster(ClusterCommand::ChangeBucket { bucket, change }).await.map(drop)
 }
 
-/// Removes a bucket without objects; uploads in progress go with it, as with S3. Closes it (from the fence on nothing can be committed
-/// into it), looks into every index group, and then removes it, or opens it again. When this gateway dies in between, the bucket stays
-/// closed until it is deleted again.
+/// Deletes a bucket that has no objects, and aborts its uploads in progress, as S3 does. Closes the bucket (nothing can be committed to it after the fence), checks every index group, and then removes or reopens it. If this gateway dies in between, the bucket stays closed until the next delete.
 pub async fn remove(backend: &dyn Backend, access: &AccessRequest) -> Result<(), OpError> {
     let Bucket { id: bucket, state, .. } = find(backend, access).await?;
-    // One that is closed already takes no command: it is removed or opened again first.
+    // A bucket that is already closed accepts no commands, so it must first be removed or reopened.
     if state == BucketState::Open && !is_empty(backend, access, bucket).await? {
         ensure_no_objects(backend, access).await?;
         abort_uploads(backend, access).await?;
@@ -114,8 +112,7 @@ async fn ensure_no_objects(backend: &dyn Backend, access: &AccessRequest) -> Res
     if is_empty { Ok(()) } else { Err(OpError::BucketNotEmpty) }
 }
 
-/// Lets all uploads go, until there is an object. An upload that completes keeps the bucket, but not those that are let go at the same
-/// moment: in a closed bucket, where none could complete, none could be let go either.
+/// Aborts all uploads, stopping as soon as an object exists. An upload that completes concurrently keeps the bucket alive, but uploads aborted by then are lost. Closing the bucket first would prevent that, but a closed bucket also rejects aborts.
 async fn abort_uploads(backend: &dyn Backend, access: &AccessRequest) -> Result<(), OpError> {
     let mut page = UploadsRequest { limit: LIST_KEYS_MAX as u32, ..UploadsRequest::default() };
     loop {
@@ -151,7 +148,7 @@ async fn is_empty(backend: &dyn Backend, access: &AccessRequest, bucket: BucketI
                 _ => return Err(OpError::unexpected("IsEmpty")),
             }
         }
-        // One that was split meanwhile may have been empty in the half that was asked.
+        // If a group split meanwhile, only one half may have been checked, so start again.
         if backend.index_groups() == groups {
             return Ok(true);
         }

@@ -1,8 +1,6 @@
-//! The checksums of object bytes: the five kinds that S3 knows, computed while the bytes are warm, and the ETags of what was
-//! uploaded in parts.
+//! S3's five kinds of object checksum, computed while the data is in the CPU cache, and multipart ETags.
 //!
-//! Nothing here knows where the bytes come from. Each kind that is wanted costs one pass and no more: nothing is computed
-//! that was neither asked for nor has to be kept.
+//! This module is independent of the data's source. Each checksum costs one pass, and only those that were requested or must be stored are computed.
 
 use crate::transfer::ComputedDigests;
 use aws_lc_rs::digest::{Context, SHA1_FOR_LEGACY_USE_ONLY, SHA256};
@@ -10,7 +8,7 @@ use crc_fast::CrcAlgorithm;
 use tenfour_erasure::Md5;
 use tenfour_types::{Checksum, ChecksumKind, ETag};
 
-/// All kinds, in the order in which answers name them.
+/// All kinds, in the order in which responses list them.
 pub const KINDS: [ChecksumKind; 5] = [
     ChecksumKind::Crc32,
     ChecksumKind::Crc32c,
@@ -19,7 +17,7 @@ pub const KINDS: [ChecksumKind; 5] = [
     ChecksumKind::Sha256,
 ];
 
-/// The name that headers use: `x-amz-checksum-` and this.
+/// Returns the suffix that follows `x-amz-checksum-` in headers.
 pub const fn name(kind: ChecksumKind) -> &'static str {
     match kind {
         ChecksumKind::Crc32 => "crc32",
@@ -41,12 +39,12 @@ pub const fn header(kind: ChecksumKind) -> &'static str {
     }
 }
 
-/// The kind of a name, in any case (`CRC32C`, `crc32c`).
+/// Parses a kind's name, ignoring case (`CRC32C`, `crc32c`).
 pub fn kind(text: &str) -> Option<ChecksumKind> {
     KINDS.into_iter().find(|&kind| name(kind).eq_ignore_ascii_case(text))
 }
 
-/// Whether checksums of parts can be combined into that of the whole.
+/// Whether part checksums can be combined into a full-object checksum.
 pub const fn is_combinable(kind: ChecksumKind) -> bool {
     matches!(kind, ChecksumKind::Crc32 | ChecksumKind::Crc32c | ChecksumKind::Crc64Nvme)
 }
@@ -77,7 +75,6 @@ enum State {
 }
 
 impl Hasher {
-    /// Of no bytes yet.
     pub fn new(kind: ChecksumKind) -> Self {
         let state = match algorithm(kind) {
             Some(algorithm) => State::Crc(crc_fast::Digest::new(algorithm)),
@@ -87,12 +84,10 @@ impl Hasher {
         Self { kind, state }
     }
 
-    /// The kind.
     pub fn kind(&self) -> ChecksumKind {
         self.kind
     }
 
-    /// The next bytes.
     pub fn update(&mut self, bytes: &[u8]) {
         match &mut self.state {
             State::Crc(digest) => digest.update(bytes),
@@ -100,7 +95,6 @@ impl Hasher {
         }
     }
 
-    /// The checksum of all bytes.
     pub fn finish(self) -> Checksum {
         let value = match self.state {
             State::Crc(digest) => crc_bytes(self.kind, digest.finalize()),
@@ -110,25 +104,21 @@ impl Hasher {
     }
 }
 
-/// Every checksum that is wanted of the bytes of an object or a part. Those that are stored are encoded, and that gives their
-/// CRC-64/NVME: no pass is made here for it.
+/// Computes all required checksums of an object or part. CRC-64/NVME needs no pass here, because the erasure encoder provides it.
 pub struct Hashers {
     hashers: Vec<(ChecksumKind, Option<Hasher>)>,
 }
 
 impl Hashers {
-    /// Of no bytes yet.
     pub fn new(kinds: impl IntoIterator<Item = ChecksumKind>) -> Self {
         let hashers = |kind| (kind, (kind != ChecksumKind::Crc64Nvme).then(|| Hasher::new(kind)));
         Self { hashers: kinds.into_iter().map(hashers).collect() }
     }
 
-    /// Whether the CRC-64/NVME is among them.
     pub fn needs_crc64(&self) -> bool {
         self.hashers.iter().any(|(kind, _)| *kind == ChecksumKind::Crc64Nvme)
     }
 
-    /// The next bytes.
     pub fn update(&mut self, bytes: &[u8]) {
         self.hashers
             .iter_mut()
@@ -136,7 +126,7 @@ impl Hashers {
             .for_each(|hasher| hasher.update(bytes));
     }
 
-    /// The checksums, when the encoder has seen all bytes.
+    /// Returns the checksums. `digested` holds the encoder's digests of the same data.
     pub fn finish(self, digested: &ComputedDigests) -> Vec<Checksum> {
         let checksum = |(kind, hasher): (ChecksumKind, Option<Hasher>)| match hasher {
             Some(hasher) => Some(hasher.finish()),
@@ -146,7 +136,7 @@ impl Hashers {
     }
 }
 
-/// The ETag of a multipart object: the MD5 of its parts' MD5s, and their number.
+/// Returns the ETag of a multipart object: the MD5 of its parts' MD5s, with the part count.
 pub fn multipart_etag(parts: impl IntoIterator<Item = ETag>) -> ETag {
     let mut md5 = Md5::new();
     let mut count = 0;
@@ -157,8 +147,7 @@ pub fn multipart_etag(parts: impl IntoIterator<Item = ETag>) -> ETag {
     ETag { md5: md5.finish(), parts: Some(count) }
 }
 
-/// The checksum of a multipart object from those of its parts, each with its length; `None` when one is missing.
-/// `full_object` says whether it is one of all bytes, which only CRCs allow, or one of the parts' checksums.
+/// Computes a multipart object's checksum from the length and checksum of each part, or returns `None` if one is missing. With `full_object` it covers all bytes, which only CRCs allow; otherwise it is a checksum of the parts' checksums.
 pub fn from_parts(
     kind: ChecksumKind,
     full_object: bool,

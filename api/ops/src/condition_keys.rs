@@ -1,4 +1,4 @@
-//! Condition keys of policies that have the values of an object's headers and tags, whatever carries them.
+//! Derives policy condition keys from a request's headers and tags, independently of the protocol.
 
 use crate::attributes::{LEGAL_HOLD, LOCK_MODE, LOCK_UNTIL, OBJECT_TAGS_MAX, STORAGE_CLASS, TAGGING};
 use crate::now_ms;
@@ -8,7 +8,7 @@ use tenfour_outbound::percent::percent_decode;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
-/// Headers, and the condition keys that have their values.
+/// Maps headers to the condition keys that take their values.
 const HEADERS: [(&str, &str); 21] = [
     ("user-agent", "aws:UserAgent"),
     ("referer", "aws:Referer"),
@@ -37,7 +37,7 @@ const DAY_MS: i128 = 86_400_000;
 /// A condition key and a value.
 pub type ConditionValue = (String, String);
 
-/// Those of headers, by their lower-case names, or of what another protocol has in their place.
+/// Returns the condition keys for a request's headers. `header` looks up a lower-case name, or another protocol's equivalent.
 pub fn from_headers<T: AsRef<str>>(header: impl Fn(&str) -> Option<T>) -> Vec<ConditionValue> {
     let header = |name: &str| header(name).map(|value| value.as_ref().to_owned());
     let to_value = |(name, key): &(&str, &str)| Some(((*key).to_owned(), header(name)?));
@@ -47,26 +47,26 @@ pub fn from_headers<T: AsRef<str>>(header: impl Fn(&str) -> Option<T>) -> Vec<Co
     );
     if let Some(until) = header(LOCK_UNTIL).and_then(|until| OffsetDateTime::parse(&until, &Rfc3339).ok()) {
         let left_ms = until.unix_timestamp_nanos() / 1_000_000 - i128::from(now_ms());
-        // Of a day that has begun, all counts.
+        // Round up to whole days.
         let days = (left_ms + DAY_MS - 1).div_euclid(DAY_MS);
         values.push(("s3:object-lock-remaining-retention-days".to_owned(), days.to_string()));
     }
     let tags = header(TAGGING).unwrap_or_default();
-    // No object is stored with more, and anybody may send many.
+    // Stop just past the limit: no object can have more tags, and any client can send many.
     let tags = form_urlencoded::parse(tags.as_bytes()).take(OBJECT_TAGS_MAX + 1);
     values.extend(from_tags(tags.map(|(name, value)| (name.into_owned(), value.into_owned()))));
     values
 }
 
-/// `bucket/key`, however the header spells it and whichever version it names: else a client could choose a spelling that no `Deny` matches.
+/// Normalizes the source to `bucket/key`, without encoding or version id. Otherwise a client could choose a spelling that no `Deny` matches.
 fn canonical_copy_source(header: &str) -> String {
     let path = header.split_once("?versionId=").map_or(header, |(path, _)| path);
-    // What cannot be decoded is copied by nobody.
+    // A copy with an undecodable source fails anyway.
     let path = percent_decode(path, true).unwrap_or_else(|| path.to_owned());
     path.strip_prefix('/').unwrap_or(&path).to_owned()
 }
 
-/// Those of tags that a request brings.
+/// Returns the condition keys for the object tags in a request.
 pub fn from_tags(tags: impl Iterator<Item = (String, String)>) -> Vec<ConditionValue> {
     let to_value = |(name, value): (String, String)| {
         [(format!("s3:RequestObjectTag/{name}"), value), ("s3:RequestObjectTagKeys".to_owned(), name)]
@@ -74,7 +74,7 @@ pub fn from_tags(tags: impl Iterator<Item = (String, String)>) -> Vec<ConditionV
     tags.flat_map(to_value).collect()
 }
 
-/// Those of tags that a request puts on a bucket.
+/// Returns the condition keys for the bucket tags in a request.
 pub fn from_resource_tags(tags: impl Iterator<Item = (String, String)>) -> Vec<ConditionValue> {
     let to_value = |(name, value): (String, String)| {
         [(format!("aws:RequestTag/{name}"), value), ("aws:TagKeys".to_owned(), name)]
@@ -82,15 +82,15 @@ pub fn from_resource_tags(tags: impl Iterator<Item = (String, String)>) -> Vec<C
     tags.flat_map(to_value).collect()
 }
 
-/// That of a version that is named by its id.
+/// Returns `s3:VersionId` if the request names a version.
 pub fn from_version(id: Option<&str>) -> Vec<ConditionValue> {
     id.map(|id| ("s3:VersionId".to_owned(), id.to_owned())).into_iter().collect()
 }
 
-/// Those of what must hold of the object that a write replaces, as HTTP has it in headers.
+/// Returns the condition keys for a write's precondition, with values as in the HTTP headers.
 pub fn from_precondition(precondition: &Precondition) -> Vec<ConditionValue> {
     let (key, value) = match precondition {
-        // Nobody asks for a version in that way from outside.
+        // Version preconditions are internal only.
         Precondition::None | Precondition::Version(_) => return Vec::new(),
         Precondition::Absent => ("s3:if-none-match", "*".to_owned()),
         Precondition::Present => ("s3:if-match", "*".to_owned()),
@@ -102,7 +102,7 @@ pub fn from_precondition(precondition: &Precondition) -> Vec<ConditionValue> {
     vec![(key.to_owned(), value)]
 }
 
-/// Whether a PUT makes an object, or only a part of one: policies that want conditional writes leave out what takes no condition.
+/// Returns `s3:ObjectCreationOperation`, which lets policies that require conditional writes exempt the multipart operations that take no condition.
 pub fn from_operation(operation: &str) -> Vec<ConditionValue> {
     let makes_object = match operation {
         "PutObject" | "PostObject" | "CopyObject" | "CompleteMultipartUpload" => true,

@@ -1,13 +1,13 @@
-//! Conditions on an object (RFC 9110, section 13, as S3 applies them).
+//! Conditional requests (RFC 9110, section 13, as S3 applies them).
 
 use tenfour_types::{ETag, Manifest};
 
-/// An ETag that a client named, or any.
+/// The value of an `If-Match` or `If-None-Match` header.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ETagMatch {
     /// `*`
     Any,
-    /// One of these; those that no object here could have are left out.
+    /// Any of these ETags. Values that no object here could have are omitted.
     OneOf(Vec<ETag>),
 }
 
@@ -20,7 +20,7 @@ impl ETagMatch {
     }
 }
 
-/// Reads an ETag without its quotes: 32 hexadecimal digits and, of a multipart object, `-` and the number of parts, as we write it.
+/// Parses an unquoted ETag in canonical form: 32 hexadecimal digits and, for a multipart object, `-` and the part count.
 pub fn parse_etag(text: &str) -> Option<ETag> {
     let parse_canonical = |parts: &str| parts.parse().ok().filter(|_| !parts.starts_with(['0', '+']));
     let (digits, parts) = match text.split_once('-') {
@@ -32,32 +32,30 @@ pub fn parse_etag(text: &str) -> Option<ETag> {
     Some(ETag { md5, parts })
 }
 
-/// What a read is bound to.
+/// The preconditions of a read.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Conditions {
     /// `If-Match`
     pub matches: Option<ETagMatch>,
     /// `If-None-Match`
     pub none_matches: Option<ETagMatch>,
-    /// `If-Modified-Since`, seconds since 1970.
+    /// `If-Modified-Since`, in seconds since the Unix epoch.
     pub modified_since: Option<i64>,
-    /// `If-Unmodified-Since`, seconds since 1970.
+    /// `If-Unmodified-Since`, in seconds since the Unix epoch.
     pub unmodified_since: Option<i64>,
 }
 
-/// What a range is bound to (`If-Range`): of another object, all is wanted.
+/// The `If-Range` validator. If it does not match, the whole object is returned.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum IfRange {
-    /// This ETag.
     Is(ETag),
-    /// Modified exactly then, seconds since 1970.
+    /// The exact modification time, in seconds since the Unix epoch.
     Date(i64),
-    /// What no object has.
+    /// A validator that no object can match.
     Never,
 }
 
 impl IfRange {
-    /// Whether it is this object.
     pub fn matches(&self, manifest: &Manifest) -> bool {
         match self {
             Self::Is(tag) => *tag == manifest.etag,
@@ -69,19 +67,17 @@ impl IfRange {
     }
 }
 
-/// What the conditions say.
+/// The result of evaluating preconditions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verdict {
-    /// Go on.
     Satisfied,
-    /// 412.
+    /// 412 Precondition Failed.
     Failed,
-    /// 304.
+    /// 304 Not Modified.
     NotModified,
 }
 
 impl Conditions {
-    /// Judges an object.
     pub fn evaluate(&self, manifest: &Manifest) -> Verdict {
         let modified = i64::try_from(manifest.modified_ms / 1000).unwrap_or(i64::MAX);
         let matches = self.matches.as_ref().map(|tag| tag.matches(manifest.etag));
@@ -140,13 +136,13 @@ mod tests {
         assert_eq!(evaluate(Some(false), None, None, None), Failed);
         assert_eq!(evaluate(None, Some(999), None, None), Failed);
         assert_eq!(evaluate(None, Some(1000), None, None), Satisfied);
-        // If-Match that holds outweighs If-Unmodified-Since that does not.
+        // A satisfied If-Match overrides a failed If-Unmodified-Since.
         assert_eq!(evaluate(Some(true), Some(999), None, None), Satisfied);
         assert_eq!(evaluate(None, None, Some(true), None), NotModified);
         assert_eq!(evaluate(None, None, Some(false), None), Satisfied);
         assert_eq!(evaluate(None, None, None, Some(1000)), NotModified);
         assert_eq!(evaluate(None, None, None, Some(999)), Satisfied);
-        // If-None-Match that holds outweighs If-Modified-Since that does not, and the reverse.
+        // If-None-Match overrides If-Modified-Since, whether it is satisfied or not.
         assert_eq!(evaluate(None, None, Some(false), Some(1000)), Satisfied);
         assert_eq!(evaluate(None, None, Some(true), Some(999)), NotModified);
         assert_eq!(evaluate(Some(false), None, Some(true), None), Failed);

@@ -1,11 +1,8 @@
-//! Copies: an object (or a range of one) read by the GET pipeline and written by the PUT pipeline, stripe by stripe.
+//! Server-side copies: the GET pipeline reads an object or range, and the PUT pipeline writes it, stripe by stripe.
 //!
-//! A copy rewrites the bytes: it may land in another metadata group, whose stripes are its own. What is read was verified
-//! against its digests, and is hashed again on its way, so the copy's ETag and checksums are computed, never taken over.
+//! A copy rewrites the data, because the destination may be in another metadata group, and groups do not share stripes. The data is verified on reading and hashed again on writing, so the copy's ETag and checksums are always recomputed.
 //!
-//! A copy is the one request that holds memory of the one pipeline while it waits for memory of the other. So there are
-//! only as many copies at once as can all hold what they need, and the first stripe is gathered, and its memory given
-//! back, before the PUT pipeline takes any.
+//! A copy is the only request that holds one pipeline's memory while it waits for the other's. To avoid deadlock, concurrency is limited to what the memory can hold, and the first stripe is read and its memory released before the PUT pipeline takes any.
 
 use crate::checksum::Hashers;
 use crate::condition_keys;
@@ -28,59 +25,56 @@ use tenfour_types::{Attributes, ChecksumKind, Manifest, ObjectKey, VersionId, Ve
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::timeout;
 
-/// Copies at once, at most.
+/// Maximum number of concurrent copies.
 const COPIES_MAX: usize = 4;
-/// The pipelines' memory must be so large for each of them: a stripe that is read and two that are written, with room.
+/// Pipeline memory needed per copy: one stripe being read and two being written, plus a margin.
 const COPY_MEMORY_BYTES: usize = 48 << 20;
-/// A copy waits so long for its turn.
+/// Maximum time that a copy waits for a permit.
 const COPY_QUEUE_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// What is copied.
+/// The source of a copy.
 #[derive(Clone)]
 pub struct CopyOrigin {
-    /// Who wants it, from which bucket.
+    /// The requester and the source bucket.
     pub access: AccessRequest,
-    /// Its key.
     pub key: ObjectKey,
-    /// Which version; `None` for the current one.
+    /// `None` for the current version.
     pub version: Option<VersionRef>,
-    /// All of it, or a range.
     pub range: ReadRange,
-    /// What it is bound to.
+    /// Preconditions on the source.
     pub conditions: Conditions,
-    /// The key that the client sends for it (SSE-C).
+    /// The source's SSE-C key.
     pub customer: Option<CustomerKey>,
 }
 
 impl CopyOrigin {
-    /// The tags that the source has now. Empty if it cannot be read: the copy itself reports why.
+    /// Returns the source's current tags, or none if it cannot be read. The copy itself then reports the error.
     pub async fn tags(&self, backend: &dyn Backend) -> Vec<(String, String)> {
         let source = decrypt(backend, &self.access, &self.key, self.version, ReadRange::Head).await;
         source.map(|source| source.attributes.tags).unwrap_or_default()
     }
 }
 
-/// The request for a copy that takes these tags from its source. Conditions see them instead of the ignored `x-amz-tagging` header.
+/// Returns the access request for a copy that inherits `tags` from its source. Conditions see them instead of the ignored `x-amz-tagging` header.
 pub fn with_source_tags(access: &AccessRequest, tags: &[(String, String)]) -> AccessRequest {
     access.replacing_condition_keys(&["s3:requestobjecttag"], condition_keys::from_tags(tags.iter().cloned()))
 }
 
-/// Where to, and which checksums are to be kept of it.
+/// The destination of a copy, and the checksums to store with it.
 pub struct CopyTarget {
     /// An object or a part.
     pub destination: Destination,
-    /// Kinds of checksums.
     pub checksum_kinds: Vec<ChecksumKind>,
 }
 
-/// The copies that run.
+/// Limits the number of concurrent copies.
 pub struct CopyLimiter {
     free: Semaphore,
     queue_timeout: Duration,
 }
 
 impl CopyLimiter {
-    /// As many as pipelines with so much memory can do at once.
+    /// Allows as many copies as fit in `memory_bytes` of pipeline memory.
     pub fn new(memory_bytes: usize) -> Self {
         let concurrency = (memory_bytes / COPY_MEMORY_BYTES).clamp(1, COPIES_MAX);
         Self { free: Semaphore::new(concurrency), queue_timeout: COPY_QUEUE_TIMEOUT.scaled() }
@@ -91,7 +85,7 @@ impl CopyLimiter {
         permit.ok().and_then(Result::ok).ok_or(OpError::Write(WriteError::Overloaded))
     }
 
-    /// Copies; `target` decides by the origin's manifest and attributes. Says which version was read, too, where versions have ids.
+    /// Runs a copy. `target` derives the destination from the source's manifest and attributes. Also returns the source's version id, if it has one.
     pub async fn run<F>(
         &self,
         backend: &dyn Backend,
@@ -152,7 +146,7 @@ where
     }
 }
 
-/// A sink as a source.
+/// Adapts a GET pipeline `Sink` into a PUT pipeline `Source`.
 pub struct Relay {
     sink: Box<dyn Sink>,
     buffered: Bytes,
@@ -175,12 +169,12 @@ impl Relay {
         }
     }
 
-    /// The read error behind a failed write, if there was one.
+    /// Returns the read error that caused a failed write if there was one, and otherwise the write error.
     pub fn root_cause(self, error: WriteError) -> OpError {
         self.failure.map_or(error.into(), OpError::Read)
     }
 
-    /// Takes the first bytes, so many or all, into memory that is not the pipelines'.
+    /// Copies the first `max_bytes`, or all data if shorter, out of pipeline memory.
     async fn prefetch(&mut self, max_bytes: usize) -> Result<(), ReadError> {
         let max_bytes = usize::try_from(self.size).unwrap_or(usize::MAX).min(max_bytes);
         let mut first = Vec::with_capacity(max_bytes);

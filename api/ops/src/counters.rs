@@ -1,4 +1,4 @@
-//! What the data path did, and where its time went. Plain atomics: nothing here decides anything.
+//! Counters and stage timings of the data path. They are plain atomics, used only for reporting.
 
 mod named;
 mod operation;
@@ -23,97 +23,96 @@ use std::time::Instant;
 /// Counters of one gateway since its start.
 #[derive(Debug, Default)]
 pub struct Counters {
-    /// Requests, by what they do and how they end.
+    /// Requests by operation and status.
     pub requests: Arc<RequestCounters>,
-    /// Bytes from the front into registered memory, with the checksums that the client gave.
+    /// Copying request bodies into registered memory, including the client's checksums.
     pub receive: Stage,
     /// Encoding and checksums.
     pub encode: Stage,
-    /// MD5, mostly on threads of its own: each turn of some streams side by side.
+    /// MD5 hashing, mostly on dedicated threads. Counts one per multi-stream step.
     pub hash: Stage,
-    /// Bytes that went through the MD5 there.
+    /// Bytes hashed in that stage.
     pub hash_bytes: AtomicU64,
-    /// How far the streams went, bytes: `hash_bytes` divided by this says how many went side by side.
+    /// Bytes per stream, summed over all steps. `hash_bytes` divided by this is the average number of parallel streams.
     pub hash_step_bytes: AtomicU64,
-    /// From the encoded stripe to 14 durable shards, and to the MD5 of its bytes. Of a small object: until its bytes are durable, the
-    /// wait for the stripe before included.
+    /// From an encoded stripe to 14 durable shards and the MD5 of its data. For a small object: until it is durable, including the wait for the previous stripe.
     pub fanout: Stage,
-    /// Stripes of small objects, each written for all of its objects at once.
+    /// Writing stripes that are shared by small objects.
     pub pack: Stage,
     /// The commit at the metadata service.
     pub commit: Stage,
-    /// The read of a manifest.
+    /// Manifest reads.
     pub lookup: Stage,
-    /// Those that were answered together with others, which asked the same at the same time.
+    /// Manifest reads that shared a concurrent identical lookup.
     pub shared_lookups: AtomicU64,
     /// From the manifest to verified bytes of a stripe.
     pub gather: Stage,
     /// Objects and parts stored.
     pub puts: AtomicU64,
-    /// Objects read, or parts of them.
+    /// Reads of objects or ranges.
     pub gets: AtomicU64,
-    /// Stripes that a request read together with others, which wanted the same bytes at the same time.
+    /// Stripe reads that were shared with concurrent requests for the same bytes.
     pub shared_reads: AtomicU64,
     /// Stripes that became durable.
     pub stripes: AtomicU64,
-    /// Those of them that several small objects share.
+    /// Durable stripes that are shared by several small objects.
     pub shared_stripes: AtomicU64,
-    /// The objects in those.
+    /// Objects stored in shared stripes.
     pub packed_objects: AtomicU64,
-    /// Small objects that were stored again with others.
+    /// Small objects that were repacked into new stripes.
     pub repacked_objects: AtomicU64,
-    /// Shards that were written a second time because the first target did not answer soon.
+    /// Shards written to a second target because the first was slow.
     pub write_hedges: AtomicU64,
-    /// Shards that went to a substitute: absent, failed or late targets.
+    /// Shards written to a substitute for an absent, failed or slow target.
     pub substitutes: AtomicU64,
-    /// Shards asked for because another did not come soon.
+    /// Additional shards fetched because another was slow.
     pub read_hedges: AtomicU64,
-    /// Stripes read with a data shard computed from the others.
+    /// Stripe reads that reconstructed a data shard.
     pub reconstructions: AtomicU64,
     /// Shards found missing, damaged or different from their digest.
     pub bad_shards: AtomicU64,
-    /// Reads whose bytes were in the cache.
+    /// Reads served from the cache.
     pub cache_hits: AtomicU64,
-    /// Their bytes.
+    /// Bytes served from the cache.
     pub cache_hit_bytes: AtomicU64,
-    /// Reads that the cache could have answered, and that went to the nodes.
+    /// Reads that missed the cache and went to the nodes.
     pub cache_misses: AtomicU64,
-    /// Cached bytes that were damaged in memory, and so not served.
+    /// Cache entries that were found corrupted in memory, and not served.
     pub cache_damaged: AtomicU64,
-    /// What the cache holds, bytes: the one number here that can fall.
+    /// Current size of the cache. This is the only gauge here.
     pub cache_bytes: AtomicU64,
-    /// Bytes of objects that were encrypted on their way into stripes.
+    /// Object bytes encrypted.
     pub encrypted_bytes: AtomicU64,
-    /// Bytes of objects that were decrypted on their way out.
+    /// Object bytes decrypted.
     pub decrypted_bytes: AtomicU64,
-    /// Packages that did not open: they are damaged, or of another key. Nothing of them was served.
+    /// Packages that failed to decrypt, because of damage or a wrong key. None of their data was served.
     pub damaged_packages: AtomicU64,
-    /// Requests that nodes refused because this gateway's map was out of date; each was sent again by a newer one.
+    /// Requests that nodes rejected because this gateway's map was stale. Each was retried with a newer map.
     pub stale_views: AtomicU64,
-    /// Requests given up because no memory came in time.
+    /// Requests that timed out waiting for memory.
     pub overloads: AtomicU64,
-    /// Events that their targets have taken.
+    /// Events accepted by their targets.
     pub events_delivered: AtomicU64,
-    /// Events that a target did not take when they were sent; each is sent again.
+    /// Failed attempts to deliver an event. Each is retried.
     pub events_failed: AtomicU64,
     /// Shards and bytes by transport.
     pub traffic: TrafficByTransport,
-    /// Requests whose body was to go by RDMA, steered by HTTP headers.
+    /// Requests with an RDMA token in their HTTP headers.
     pub tokens: Arc<TokenCounters>,
-    /// Versions and uploads that were looked at for what has expired by their bucket's rules.
+    /// Versions and uploads examined by lifecycle scans.
     pub lifecycle_rows: AtomicU64,
     /// Objects that expired.
     pub lifecycle_objects: AtomicU64,
-    /// Versions that expired after they were replaced.
+    /// Noncurrent versions that expired.
     pub lifecycle_versions: AtomicU64,
-    /// Delete markers that were removed since nothing was left behind them.
+    /// Delete markers removed because no versions were left behind them.
     pub lifecycle_markers: AtomicU64,
-    /// Uploads that were aborted since nobody completed them.
+    /// Incomplete uploads aborted by lifecycle rules.
     pub lifecycle_uploads: AtomicU64,
 }
 
 impl Counters {
-    /// Every counter with its name, as now. Names ending in `_nanos` are times, in `_bytes` bytes, the others count.
+    /// Returns the name and current value of every counter. Names ending in `_nanos` are times, and those in `_bytes` are sizes; the rest are counts.
     pub fn all(&self) -> Vec<(String, u64)> {
         let mut all = Vec::new();
         let mut add = |name: String, value: &AtomicU64| all.push((name, value.load(Ordering::Relaxed)));
@@ -171,7 +170,7 @@ impl Counters {
         all
     }
 
-    /// The stages, in the order in which a PUT and then a GET goes through them.
+    /// Returns the stages in the order of a PUT, followed by those of a GET.
     pub fn stages(&self) -> [(&'static str, &Stage); 7] {
         [
             ("receive", &self.receive),
@@ -185,34 +184,34 @@ impl Counters {
     }
 }
 
-/// What became of requests whose body was to go by RDMA, steered by HTTP headers.
+/// Counters for HTTP requests that ask for their body to be transferred by RDMA.
 #[derive(Debug, Default)]
 pub struct TokenCounters {
-    /// Objects and parts whose bytes came by RDMA.
+    /// Objects and parts received by RDMA.
     pub puts: AtomicU64,
-    /// Objects, or parts of them, whose bytes went by RDMA.
+    /// Objects and ranges sent by RDMA.
     pub gets: AtomicU64,
-    /// Bytes that went either way.
+    /// Bytes transferred in either direction.
     pub bytes: AtomicU64,
-    /// Requests that were answered with 501, or over HTTP.
+    /// Requests that got a 501, or fell back to an HTTP body.
     pub declined: AtomicU64,
-    /// Transfers that broke off.
+    /// Transfers that failed.
     pub failed: AtomicU64,
 }
 
-/// One stage of a pipeline.
+/// Timings of one pipeline stage.
 #[derive(Debug, Default)]
 pub struct Stage {
-    /// How often.
+    /// Number of executions.
     pub count: AtomicU64,
-    /// From its begin to its end, nanoseconds.
+    /// Total elapsed time.
     pub wall_nanos: AtomicU64,
-    /// Running, not waiting, nanoseconds.
+    /// Total time spent running rather than waiting.
     pub busy_nanos: AtomicU64,
 }
 
 impl Stage {
-    /// Runs what does not wait.
+    /// Runs and times synchronous work.
     pub fn run<T>(&self, work: impl FnOnce() -> T) -> T {
         let begin = Instant::now();
         let result = work();
@@ -221,7 +220,7 @@ impl Stage {
         result
     }
 
-    /// Runs what waits.
+    /// Wraps a future so that it is timed.
     pub fn measure<F: Future>(&self, work: F) -> Measured<'_, F> {
         Measured { stage: self, started: None, busy_nanos: 0, work: Box::pin(work) }
     }
@@ -234,7 +233,7 @@ impl Stage {
     }
 }
 
-/// A future that is measured: only finished ones count.
+/// A timed future. It is counted only if it completes.
 pub struct Measured<'a, F> {
     stage: &'a Stage,
     started: Option<Instant>,
@@ -257,7 +256,6 @@ impl<F: Future> Future for Measured<'_, F> {
     }
 }
 
-/// Adds one.
 pub fn count(counter: &AtomicU64) {
     counter.fetch_add(1, Ordering::Relaxed);
 }

@@ -1,4 +1,4 @@
-//! Dates as answers write them, and as people do.
+//! Formatting and parsing of HTTP and ISO 8601 dates.
 
 use time::OffsetDateTime;
 use time::format_description::BorrowedFormatItem;
@@ -9,26 +9,26 @@ const HTTP_DATE: &[BorrowedFormatItem<'_>] =
     format_description!("[weekday repr:short], [day] [month repr:short] [year] [hour]:[minute]:[second] GMT");
 const ISO_DATE: &[BorrowedFormatItem<'_>] =
     format_description!("[year]-[month]-[day]T[hour]:[minute]:[second].[subsecond digits:3]Z");
-/// The last that has a year of four digits.
+/// The latest date with a four-digit year.
 const MAX_DATE: OffsetDateTime = datetime!(9999-12-31 23:59:59 UTC);
 
-/// A date as HTTP writes it.
+/// Formats milliseconds since the Unix epoch as an HTTP date.
 pub fn http_date(ms: u64) -> String {
     date(ms).format(HTTP_DATE).unwrap_or_default()
 }
 
-/// A date as S3 writes it elsewhere (ISO 8601).
+/// Formats milliseconds since the Unix epoch as ISO 8601.
 pub fn iso_date(ms: u64) -> String {
     date(ms).format(ISO_DATE).unwrap_or_default()
 }
 
-/// Milliseconds since 1970 of such a date, with or without a fraction of seconds.
+/// Parses an ISO 8601 date, with optional fractional seconds, into milliseconds since the Unix epoch.
 pub fn parse_iso_date(text: &str) -> Option<u64> {
     let date = OffsetDateTime::parse(text, &Rfc3339).ok()?;
     u64::try_from(date.unix_timestamp_nanos() / 1_000_000).ok()
 }
 
-/// Milliseconds since 1970 as a date: the last one for whatever comes later.
+/// Converts milliseconds since the Unix epoch to a date, saturating at `MAX_DATE`.
 pub fn date(ms: u64) -> OffsetDateTime {
     let nanoseconds = i128::from(ms) * 1_000_000;
     OffsetDateTime::from_unix_timestamp_nanos(nanoseconds).unwrap_or(MAX_DATE)

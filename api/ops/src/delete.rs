@@ -1,4 +1,4 @@
-//! Removing objects and versions.
+//! Deletion of objects and versions.
 
 use crate::rejection::Rejection;
 use crate::requester::AccessRequest;
@@ -11,24 +11,22 @@ use tenfour_metadata_client::api::IndexCommand;
 use tenfour_metadata_client::api::index::{Conditions, EventKind, IndexDone, NewVersion};
 use tenfour_types::{Attributes, CommandId, ObjectKey, VersionId, VersionRef};
 
-/// Commands of one multi-delete that are on their way at once: metadata batches what arrives together.
+/// Maximum number of commands in flight per DeleteObjects request. The metadata service batches commands that arrive together.
 const CONCURRENT_DELETES_MAX: usize = 64;
 
-/// What is to be removed.
+/// An object or version to delete.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Deletion {
-    /// Its key.
     pub key: ObjectKey,
-    /// The version that goes for ever; `None`: the object, of which versions stay where they are kept.
+    /// The version to delete permanently. `None` deletes the current object; a versioned bucket keeps its versions.
     pub version: Option<VersionRef>,
-    /// What must hold of it.
     pub conditions: Conditions,
-    /// Retention in governance mode does not hold it.
+    /// Whether to bypass governance-mode retention.
     pub bypass_governance: bool,
 }
 
 impl Deletion {
-    /// Removes an object, whatever it is.
+    /// Deletes the current object without preconditions.
     pub fn unconditional(key: ObjectKey) -> Self {
         Self { key, version: None, conditions: Conditions::default(), bypass_governance: false }
     }
@@ -40,7 +38,7 @@ impl Deletion {
         let leaves_marker = version.is_none() && bucket.has_versions();
         let kind = if leaves_marker { EventKind::MarkerCreated } else { EventKind::Deleted };
         let notice = bucket.notification(kind, &key, deleted_ms);
-        // All that there is where none are kept, and what every level understands.
+        // The plain command suffices in unversioned buckets, and every level supports it.
         if notice.is_none()
             && !bucket.has_versions()
             && is_plain
@@ -67,16 +65,16 @@ impl Deletion {
     }
 }
 
-/// What became of it.
+/// The result of a deletion.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Deleted {
-    /// The marker that says so, or the version that is gone; `None` where versions have no ids, and when there was none.
+    /// Id of the new delete marker or of the deleted version. `None` if the bucket is unversioned or nothing was deleted.
     pub version_id: Option<VersionId>,
-    /// Whether that is a marker.
+    /// Whether `version_id` refers to a delete marker.
     pub is_marker: bool,
 }
 
-/// Removes an object or a version; succeeds when there is none, unless the conditions want one.
+/// Deletes an object or version. Succeeds if it does not exist, unless the conditions require it.
 pub async fn one(
     backend: &dyn Backend,
     access: &AccessRequest,
@@ -87,7 +85,7 @@ pub async fn one(
         reading::with_conditional_access(backend, access, &deletion.key, &deletion.conditions.object).await?;
     let (access, bypass_governance) = with_governance_bypass(backend, &access, deletion.bypass_governance);
     let deletion = Deletion { bypass_governance, ..deletion.clone() };
-    // Of the bucket by which the command was authorised last.
+    // Taken from the bucket state against which the command was last authorized.
     let has_versions = AtomicBool::new(false);
     let command = |bucket: &OpenBucket, _: CommandId| {
         has_versions.store(bucket.has_versions(), Ordering::Relaxed);
@@ -107,7 +105,7 @@ pub async fn one(
     }
 }
 
-/// Removes many, and says of each how it went, in the order given. Each is decided apart.
+/// Runs several deletions and returns their results in order. Each is authorized separately.
 pub async fn many(
     backend: &dyn Backend,
     access: &AccessRequest,

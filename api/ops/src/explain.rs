@@ -1,4 +1,4 @@
-//! Whether a user may do something, and which statement says so. It is decided where requests are.
+//! Explains whether a user may perform an action, and which statement decides. Uses the same code path as real requests.
 
 use crate::requester::{RequestContext, Requester, Verdict, directory};
 use crate::transfer::{AccessError, Authorise as _};
@@ -10,29 +10,28 @@ use tenfour_metadata_client::api::{Config, User};
 use tenfour_types::{Attributes, BucketName};
 use thiserror::Error;
 
-/// The condition key that says where a request comes from.
 const SOURCE_IP: &str = "aws:SourceIp";
-/// Said by the gateway alone.
+/// Condition keys that only the gateway may set.
 const RESERVED_KEYS: [&str; 2] = ["aws:CurrentTime", "aws:EpochTime"];
-/// So many names of actions are remembered: there are some hundred.
+/// Maximum number of interned action names. A few hundred actions exist.
 const ACTIONS_MAX: usize = 2000;
-/// Longest name of an action.
+/// Maximum length of an action name, in bytes.
 const ACTION_BYTES_MAX: usize = 128;
 
-/// What is asked.
+/// The request to simulate.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct ExplainQuery {
     /// The user's name, or an access key.
     pub user: String,
-    /// What it wants to do, such as `s3:GetObject`.
+    /// Such as `s3:GetObject`.
     pub action: String,
-    /// To what, such as `arn:aws:s3:::bucket/key`; `*` for what has no name.
+    /// Such as `arn:aws:s3:::bucket/key`; `*` if the action has no specific resource.
     pub resource: String,
-    /// What conditions ask about the request. The time is now, and the address 127.0.0.1 unless it is given.
+    /// The request's condition keys. The time is always the current one, and the source address defaults to 127.0.0.1.
     pub context: Vec<(String, String)>,
 }
 
-/// Why there is no decision.
+/// Why a query cannot be evaluated.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 #[error("{0}")]
 pub struct ExplainError(String);
@@ -41,7 +40,7 @@ fn explain_error(text: impl Into<String>) -> ExplainError {
     ExplainError(text.into())
 }
 
-/// Refuses what is no condition key, or is none that can be chosen.
+/// Rejects malformed and reserved condition keys.
 pub fn check_key(key: &str) -> Result<(), ExplainError> {
     if RESERVED_KEYS.iter().any(|reserved| reserved.eq_ignore_ascii_case(key)) {
         return Err(explain_error("the time cannot be set; the current time is always used"));
@@ -52,7 +51,7 @@ pub fn check_key(key: &str) -> Result<(), ExplainError> {
     Err(explain_error(format!("expected a condition key and a value, such as {SOURCE_IP}=10.0.0.1")))
 }
 
-/// Decides, by one version of users and buckets.
+/// Evaluates the query against one configuration snapshot.
 pub fn explain(config: &Config, query: &ExplainQuery) -> Result<Verdict, ExplainError> {
     query.context.iter().try_for_each(|(key, _)| check_key(key))?;
     let user = credentials(config, &query.user)?;
@@ -95,7 +94,7 @@ pub fn explain(config: &Config, query: &ExplainQuery) -> Result<Verdict, Explain
     }
 }
 
-/// The name of an action for as long as the process lives, as the decision wants it: each is kept once, and no more than there can be.
+/// Interns an action name, since authorization needs a `&'static str`. Each name is leaked once, and their number and length are bounded.
 fn intern_action(action: &str) -> Option<&'static str> {
     static INTERNED: Mutex<BTreeSet<&'static str>> = Mutex::new(BTreeSet::new());
     let mut known = INTERNED.lock();
@@ -110,7 +109,7 @@ fn intern_action(action: &str) -> Option<&'static str> {
     Some(interned)
 }
 
-/// What belongs to no bucket, such as the actions of IAM: policies alone say who may do it.
+/// Evaluates an action that involves no bucket, such as an IAM action. Only the identity's policies apply.
 fn explain_without_bucket(
     config: &Config,
     requester: &Requester,
@@ -134,7 +133,7 @@ fn explain_without_bucket(
     Ok(Verdict { principal, action: action.to_owned(), resource: resource.to_owned(), decision })
 }
 
-/// What the user signs with: this access key, or one of the user of this name.
+/// Returns the enabled access key `name`, or an enabled key of the user with that name.
 fn credentials<'a>(config: &'a Config, name: &str) -> Result<&'a User, ExplainError> {
     let is_enabled = |user: &&User| user.enabled;
     if let Some(user) = config.users.get(name) {

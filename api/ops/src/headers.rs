@@ -1,11 +1,11 @@
-//! Which headers an object keeps, and how much of them.
+//! The headers that are stored with an object, and their size limits.
 
 use crate::attributes::{self, is_attribute};
 use crate::rejection::Rejection;
 use tenfour_types::Headers;
 use tenfour_types::limits::HEADERS_BYTES_MAX;
 
-/// Standard headers that are kept beside the bytes.
+/// Standard HTTP headers that are stored with an object.
 const STANDARD: [&str; 6] = [
     "content-type",
     "cache-control",
@@ -14,17 +14,17 @@ const STANDARD: [&str; 6] = [
     "content-language",
     "expires",
 ];
-/// What user metadata begins with.
+/// Prefix of user metadata headers.
 pub const USER_PREFIX: &str = "x-amz-meta-";
-/// Most user metadata, names without the prefix and values together, bytes (the S3 limit).
+/// Maximum total size of user metadata in bytes, counting values and names without the prefix (the S3 limit).
 const USER_BYTES_MAX: usize = 2 << 10;
 
-/// Whether a header of this lower-case name is kept, or becomes an attribute.
+/// Whether the lower-case header `name` is stored, as a header or as an attribute.
 pub fn is_stored(name: &str) -> bool {
     name.starts_with(USER_PREFIX) || STANDARD.contains(&name) || is_attribute(name)
 }
 
-/// Refuses more than an object may have, and attributes that none can have.
+/// Rejects oversized headers and invalid attributes.
 pub fn check_size(headers: &Headers) -> Result<(), Rejection> {
     let user = headers.0.iter().filter_map(|(name, value)| Some((name.strip_prefix(USER_PREFIX)?, value)));
     let user_bytes: usize = user.map(|(name, value)| name.len() + value.len()).sum();

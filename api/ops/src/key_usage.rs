@@ -1,7 +1,6 @@
-//! When access keys were last used, and for what.
+//! Records when each access key was last used, and for which service.
 //!
-//! A gateway tells of a key at most every quarter of an hour, so that is how exact it is. What it tells is an object without bytes, named like the key,
-//! in a bucket that no client can name: it is in an index group like any object, and group 0, whose changes all gateways follow, hears nothing of it.
+//! A gateway records a key at most every 15 minutes, which limits the precision. The record is an empty object named after the key, in a bucket that clients cannot address. It lives in an index group like any object, so group 0, whose changes all gateways follow, is not involved.
 
 use crate::requester::Requester;
 use crate::transfer::{AccessError, Authorise, OpenBucket};
@@ -16,15 +15,15 @@ use tenfour_metadata_client::api::{
 use tenfour_types::{Body, BucketId, BucketName, CommandId, ETag, Headers, Manifest, ObjectKey, Scaled as _};
 use tokio::sync::Semaphore;
 
-/// No bucket of clients: group 0 counts them from 1.
+/// The internal bucket for usage records. Ids of client buckets start at 1.
 pub const BUCKET: BucketId = BucketId(0);
-/// Of a key that is used all the time.
+/// Minimum interval between records of one key.
 const RECORD_INTERVAL: Duration = Duration::from_mins(15);
-/// When it could not be told.
+/// Delay before retrying a failed write.
 const RETRY_INTERVAL: Duration = Duration::from_mins(1);
-/// Keys that are told of at once. Others wait.
+/// Maximum number of concurrent writes.
 const CONCURRENT_WRITES_MAX: usize = 4;
-/// Keys that are remembered. When there are more, all are told of anew.
+/// Maximum number of keys tracked. The map is cleared when it is full, so all keys are recorded again.
 const KEYS_MAX: usize = 100_000;
 /// MD5 of nothing.
 const EMPTY_ETAG: ETag = ETag {
@@ -37,37 +36,35 @@ const REGION: &str = "region";
 /// The last use of a key.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct LastUse {
-    /// When, milliseconds since 1970.
+    /// Milliseconds since the Unix epoch.
     pub at_ms: u64,
     /// `s3`, `iam` or `sts`.
     pub service: String,
-    /// The region that it signed for.
+    /// The region that the request was signed for.
     pub region: String,
 }
 
-/// Tells of the keys that one front sees. A clone is the same.
+/// Records the key usage seen by one front end. Clones share state.
 #[derive(Clone)]
 pub struct KeyUsageRecorder {
     backend: Arc<dyn Backend>,
     region: Arc<str>,
-    /// When each is to be told of again, at the earliest.
+    /// Earliest time of each key's next write.
     next_write: Arc<RwLock<HashMap<String, Instant>>>,
     permits: Arc<Semaphore>,
 }
 
 impl KeyUsageRecorder {
-    /// Of a front in this region.
     pub fn new(backend: Arc<dyn Backend>, region: &str) -> Self {
         let permits = Arc::new(Semaphore::new(CONCURRENT_WRITES_MAX));
         Self { backend, region: region.into(), next_write: Arc::default(), permits }
     }
 
-    /// Where it is told.
     pub fn backend(&self) -> &Arc<dyn Backend> {
         &self.backend
     }
 
-    /// Notes that somebody signed a request to a service, and proved it.
+    /// Records an authenticated request to `service`.
     pub fn record(&self, requester: &Requester, service: &'static str) {
         if requester.is_anonymous() || requester.is_temporary() {
             return;
@@ -119,7 +116,7 @@ impl KeyUsageRecorder {
     }
 }
 
-/// The last use of a key; `None` when it was not used since this is kept.
+/// Returns the last recorded use of a key, or `None` if there is none.
 pub async fn last_use(backend: &dyn Backend, access_key: &str) -> Result<Option<LastUse>, OpError> {
     let Ok(key) = ObjectKey::new(access_key) else { return Ok(None) };
     let response =
@@ -127,19 +124,19 @@ pub async fn last_use(backend: &dyn Backend, access_key: &str) -> Result<Option<
     Ok(parse_last_use(response))
 }
 
-/// What the index group of a key's name in [`BUCKET`] is asked.
+/// Builds the query for a key's record in [`BUCKET`].
 pub fn last_use_query(key: &ObjectKey) -> IndexQuery {
     IndexQuery::Object { bucket: BUCKET, key: key.clone(), range: None }
 }
 
-/// What it answers.
+/// Parses the response to `last_use_query`.
 pub fn parse_last_use(response: IndexResponse) -> Option<LastUse> {
     let IndexResponse::Object(Some(known)) = response else { return None };
     let text = |name| known.manifest.headers.get(name).unwrap_or_default().to_owned();
     Some(LastUse { at_ms: known.manifest.modified_ms, service: text(SERVICE), region: text(REGION) })
 }
 
-/// Works on the bucket of keys, and no other.
+/// Grants access to the internal usage bucket only.
 struct KeyUsageAuthoriser;
 
 impl Authorise for KeyUsageAuthoriser {

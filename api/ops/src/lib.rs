@@ -69,41 +69,41 @@ use thiserror::Error;
 /// the tests is another.
 #[async_trait::async_trait]
 pub trait Backend: Send + Sync + 'static {
-    /// Memory of the pipelines that nobody holds now, bytes: asked at the start, when that is all of it.
+    /// Free pipeline memory in bytes. It is queried at startup, when all of it is free.
     fn memory_bytes(&self) -> usize {
         usize::MAX
     }
-    /// Whether requests can be served now; else why not.
+    /// Returns `Ok` if requests can be served now, and otherwise the reason.
     async fn readiness(&self) -> Result<(), NotReady> {
         Ok(())
     }
-    /// Whether it is about to end: connections are not to be kept.
+    /// Whether the gateway is shutting down, so that connections should not be kept alive.
     fn is_draining(&self) -> bool {
         false
     }
-    /// The cluster and this gateway as operators ask about them; nothing where there is but a model of them.
+    /// Returns the handles for the admin API, or `None` in the reference model.
     fn admin_handles(&self) -> Option<AdminHandles<'_>> {
         None
     }
-    /// Where events can be sent.
+    /// Returns the configured targets for bucket notifications.
     fn event_targets(&self) -> Arc<EventTargets> {
         Arc::default()
     }
-    /// What wraps the keys of objects that are encrypted.
+    /// Returns the manager that wraps the data keys of encrypted objects.
     fn keys(&self) -> Arc<KeyManager> {
         Arc::default()
     }
-    /// What is encrypted though nobody asked for it, and what clients may send.
+    /// Returns the gateway's default encryption and SSE-C settings.
     fn encryption_rules(&self) -> EncryptionRules {
         EncryptionRules::default()
     }
-    /// What all processes of the cluster understand.
+    /// Returns the level that all processes of the cluster support.
     fn level(&self) -> Level {
         Level::NEWEST
     }
-    /// Buckets and users as they are cached.
+    /// Returns the cached configuration (buckets and users).
     fn config(&self) -> Arc<Config>;
-    /// Buckets and users as they are now, linearizably.
+    /// Fetches the latest configuration with a linearizable read.
     async fn refresh_config(&self) -> Result<Arc<Config>, OpError>;
     /// Rejects a new object under `key` if it would exceed an object quota. Its bytes were counted as they were uploaded.
     async fn admit_completion(
@@ -132,33 +132,31 @@ pub trait Backend: Send + Sync + 'static {
         version: Option<VersionRef>,
         requested: ReadRange,
     ) -> Result<OpenObject, ReadError>;
-    /// Commits one command to the index group of a key. `command` is asked again, with a new id, when the authorisation
-    /// turned out to be old.
+    /// Commits one command to a key's index group. If the authorization turns out to be stale, `command` is called again with a new id.
     async fn commit(
         &self,
         authoriser: &dyn Authorise,
         key: &ObjectKey,
         command: &MakeCommand<'_>,
     ) -> Result<IndexDone, OpError>;
-    /// Asks an index group; the answer was authorised by a version not older than its own.
+    /// Queries an index group. The request is authorized by a configuration at least as new as the group's.
     async fn query(
         &self,
         authoriser: &dyn Authorise,
         group: IndexGroup<'_>,
         query: &MakeQuery<'_>,
     ) -> Result<IndexResponse, OpError>;
-    /// One page of a listing over all groups, and the newest version of buckets and users that they knew.
+    /// Returns one page of a listing across all groups, and the newest configuration version that they had seen.
     async fn list(&self, request: ListRequest) -> Result<(ConfigVersion, ListPage), OpError>;
-    /// The same, of all versions.
+    /// Like `list`, for object versions.
     async fn list_versions(&self, request: VersionsRequest) -> Result<(ConfigVersion, VersionPage), OpError>;
-    /// Changes group 0; answered when its fences are committed everywhere.
+    /// Commits a command to group 0, and returns once all groups have committed its fences.
     async fn cluster(
         &self,
         command: ClusterCommand,
     ) -> Result<tenfour_metadata_client::api::cluster::ClusterDone, OpError>;
-    /// The index groups.
     fn index_groups(&self) -> Vec<MetaGroupId>;
-    /// How long a day of lifecycle rules is.
+    /// Returns the length of a day in lifecycle rules.
     fn lifecycle_day(&self) -> Duration {
         lifecycle::DAY
     }
@@ -169,90 +167,77 @@ pub type MakeCommand<'a> = dyn Fn(&OpenBucket, CommandId) -> IndexCommand + Send
 /// Builds the query for [`Backend::query`].
 pub type MakeQuery<'a> = dyn Fn(&OpenBucket) -> IndexQuery + Send + Sync + 'a;
 
-/// What operators ask about.
+/// The state that the admin API reports on.
 #[derive(Clone, Copy)]
 pub struct AdminHandles<'a> {
-    /// The metadata service, which knows the cluster.
     pub metadata: &'a Metadata,
     /// The name of this gateway.
     pub gateway: &'a str,
-    /// What it did.
     pub counters: &'a Counters,
 }
 
-/// Which index group a query is for.
+/// Selects the index group for a query.
 #[derive(Debug, Clone, Copy)]
 pub enum IndexGroup<'a> {
-    /// That of a key, in the bucket that the request is authorised for.
+    /// The group that holds this key of the authorized bucket.
     ForKey(&'a ObjectKey),
-    /// This one.
     Id(MetaGroupId),
 }
 
-/// Why an operation failed. Nothing happened, unless it says that the outcome is unknown.
+/// Why an operation failed. It had no effect, unless the error says that the outcome is unknown.
 #[derive(Debug, Clone, Error)]
 pub enum OpError {
-    /// May not.
     #[error(transparent)]
     Access(#[from] AccessError),
-    /// Reading an object failed.
     #[error(transparent)]
     Read(#[from] ReadError),
-    /// Writing an object failed.
     #[error(transparent)]
     Write(#[from] WriteError),
-    /// Group 0 refused.
+    /// Group 0 rejected the command.
     #[error(transparent)]
     Cluster(#[from] ClusterRejection),
     /// An object cannot be encrypted or decrypted.
     #[error(transparent)]
     Key(#[from] KeyError),
-    /// There are objects or uploads in it.
+    /// The bucket has objects or uploads.
     #[error("the bucket is not empty")]
     BucketNotEmpty,
-    /// It is being removed.
     #[error("the bucket is being deleted")]
     BucketClosing,
-    /// No such object.
     #[error("no such key")]
     NoSuchKey,
-    /// Its retention or a legal hold keeps the version, or keeps the retention from being shortened.
+    /// A retention or legal hold prevents deleting the version or shortening its retention.
     #[error("the version is locked")]
     Locked,
     /// A delete marker has no attributes.
     #[error("the version is a delete marker")]
     IsMarker,
-    /// No such upload.
     #[error("no such upload")]
     NoSuchUpload,
-    /// A precondition does not hold.
     #[error("precondition failed")]
     PreconditionFailed,
-    /// A part that Complete names is not there, or is another.
+    /// A part named in CompleteMultipartUpload is missing or does not match.
     #[error("part {0} does not match an uploaded part")]
     InvalidPart(u32),
-    /// Parts are not in ascending order.
     #[error("the parts are not in ascending order")]
     InvalidPartOrder,
-    /// A part that is not the last is too small.
+    /// A part other than the last is too small.
     #[error("part {0} is too small")]
     PartTooSmall(u32),
-    /// The object would be too large.
     #[error("the object is too large")]
     TooLarge,
-    /// The checksum of the whole is another.
     #[error("the object's {0} does not match the value provided")]
     ChecksumMismatch(&'static str),
-    /// Older processes of the cluster would not understand it.
+    /// The request needs a level that the cluster has not reached yet.
     #[error("{0}")]
     LevelTooLow(String),
-    /// The request contradicts itself or asks for what cannot be.
+    /// The request is inconsistent or cannot be satisfied.
     #[error("{0}")]
     Invalid(String),
-    /// Metadata cannot be reached; nothing was changed.
+    /// The metadata service is unreachable; nothing was changed.
     #[error("metadata service unavailable: {0}")]
     Metadata(String),
-    /// No answer came: done wholly or not at all.
+    /// No response arrived. The operation was applied either completely or not at all.
     #[error("the outcome is unknown")]
     OutcomeUnknown,
 }
@@ -279,9 +264,9 @@ impl From<IndexRejection> for OpError {
             IndexRejection::InvalidPart(number) => Self::InvalidPart(number),
             IndexRejection::InvalidPartOrder => Self::InvalidPartOrder,
             IndexRejection::PartTooSmall(number) => Self::PartTooSmall(number),
-            // It may open again, when it is found not to be empty.
+            // The bucket may reopen, if it turns out not to be empty.
             IndexRejection::BucketClosed => Self::BucketClosing,
-            // Its reply is no longer known.
+            // The group has discarded its reply to this command.
             IndexRejection::BelowWatermark => Self::OutcomeUnknown,
             other => Self::Metadata(other.to_string()),
         }
@@ -308,13 +293,13 @@ impl OpError {
         }
     }
 
-    /// Metadata answered with what it cannot have been asked.
+    /// Returns the error for a metadata response of the wrong type.
     pub fn unexpected(what: &str) -> Self {
         Self::Metadata(format!("unexpected response to {what}"))
     }
 }
 
-/// Now, milliseconds since 1970: for listings and `Last-Modified`; nothing is decided by it.
+/// Returns the local wall-clock time in milliseconds since the Unix epoch, as used for listings and `Last-Modified`.
 pub fn now_ms() -> u64 {
     let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)

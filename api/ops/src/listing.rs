@@ -1,4 +1,4 @@
-//! Listings: one page of keys and common prefixes, and the tokens by which the next page is asked for.
+//! Paginated listings of keys and versions, and their continuation tokens.
 
 use crate::requester::AccessRequest;
 use crate::transfer::Authorise as _;
@@ -11,25 +11,24 @@ use tenfour_metadata_client::api::{ListPage, ListRequest};
 use tenfour_types::limits::LIST_KEYS_MAX;
 use tenfour_types::{BucketId, ConfigVersion, VersionRef};
 
-/// How often a listing is authorised again because buckets or users changed meanwhile.
+/// Maximum number of attempts when buckets or users change during a listing.
 const ATTEMPTS_MAX: usize = 4;
-/// The first byte of what a token encodes.
+/// Format version, stored as the first byte of a token.
 const TOKEN_VERSION: u8 = 1;
 
-/// What is asked for.
+/// Parameters of one listing page.
 #[derive(Debug, Clone, Default)]
 pub struct PageRequest {
-    /// Keys that begin with this.
     pub prefix: String,
-    /// Rolled up at this.
+    /// Keys are rolled up into common prefixes at this delimiter.
     pub delimiter: Option<String>,
-    /// After this key or common prefix.
+    /// Start after this key or common prefix.
     pub after: Option<String>,
-    /// At most; cut to 1,000.
+    /// Maximum number of entries, capped at 1,000.
     pub limit: u32,
 }
 
-/// Lists one page. It shows every PUT that was acknowledged before it began.
+/// Lists one page. It reflects every PUT that was acknowledged before the call.
 pub async fn page(
     backend: &dyn Backend,
     access: &AccessRequest,
@@ -43,7 +42,7 @@ pub async fn page(
     list_authorised(backend, access, limit, list).await
 }
 
-/// The same, of all versions; `page.after` is not looked at.
+/// Lists one page of versions, starting after `after`. `page.after` is ignored.
 pub async fn versions(
     backend: &dyn Backend,
     access: &AccessRequest,
@@ -92,14 +91,14 @@ where
     ))
 }
 
-/// The token after which the next page begins.
+/// Encodes a continuation token for the page after `after`.
 pub fn token(after: &str) -> String {
     let mut bytes = vec![TOKEN_VERSION];
     bytes.extend_from_slice(after.as_bytes());
     URL_SAFE_NO_PAD.encode(bytes)
 }
 
-/// What a token says; `None` when it is not one of ours.
+/// Decodes a continuation token, or returns `None` if it is invalid.
 pub fn parse_token(token: &str) -> Option<String> {
     let bytes = URL_SAFE_NO_PAD.decode(token).ok()?;
     match bytes.split_first() {

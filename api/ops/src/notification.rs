@@ -1,4 +1,4 @@
-//! Which changes in a bucket are events, and for whom: its notification configuration, as S3 has it.
+//! S3 bucket notification configuration: which changes produce events, and for which targets.
 //!
 //! Invariant: no two rules of a bucket match the same change.
 
@@ -11,16 +11,16 @@ use tenfour_outbound::percent::percent_decode;
 use tenfour_types::ObjectKey;
 use thiserror::Error;
 
-/// The name under which a bucket keeps it.
+/// Name of the configuration among a bucket's documents.
 pub const DOCUMENT: &str = "notification";
-/// Most rules of a bucket.
+/// Maximum number of rules per bucket.
 const RULES_MAX: usize = 100;
-/// Longest prefix or suffix, bytes.
+/// Maximum length of a prefix or suffix, in bytes.
 const FILTER_BYTES_MAX: usize = 1024;
-/// Longest id of a rule.
+/// Maximum length of a rule id, in characters.
 const ID_MAX: usize = 255;
 
-/// All events that S3 knows. Those that nothing causes here can be asked for all the same.
+/// All event names that S3 defines. Rules may also name those that never occur here.
 const KNOWN_EVENTS: &[&str] = &[
     "s3:ObjectCreated:*",
     "s3:ObjectCreated:Put",
@@ -51,7 +51,7 @@ const KNOWN_EVENTS: &[&str] = &[
     "s3:IntelligentTiering",
 ];
 
-/// What happened, as S3 calls it in a rule.
+/// Returns the S3 name of an event kind.
 pub const fn name(kind: EventKind) -> &'static str {
     match kind {
         EventKind::Put => "s3:ObjectCreated:Put",
@@ -68,81 +68,75 @@ pub const fn name(kind: EventKind) -> &'static str {
     }
 }
 
-/// The rules of a bucket.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct NotificationRules(pub Vec<Rule>);
 
-/// One rule: these events, of keys that begin and end so, are told to this target.
+/// Sends the listed events to a target, for keys that match the prefix and suffix.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Rule {
-    /// Its id in the bucket.
+    /// Unique within the bucket.
     pub id: String,
-    /// The target, as [`arn`] names it.
+    /// The target's ARN, as built by [`arn`].
     pub arn: String,
-    /// Names of events; an `*` stands for all of a kind.
+    /// Event names; a trailing `*` matches a whole category.
     pub events: Vec<String>,
-    /// Keys that begin with this, URL-encoded.
+    /// URL-encoded key prefix.
     pub prefix: Option<String>,
-    /// Keys that end with this, URL-encoded.
+    /// URL-encoded key suffix.
     pub suffix: Option<String>,
 }
 
-/// Why S3 refuses a notification configuration.
+/// Why a notification configuration is invalid.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
 pub enum RuleError {
-    /// No such event.
+    /// A rule has no events, or an unknown one.
     #[error("The event is not supported for notifications")]
     Event,
-    /// More than one rule for the same change.
+    /// Two rules can match the same change.
     #[error(
         "Configuration is ambiguously defined. Cannot have overlapping suffixes in two rules if the prefixes are overlapping for the same event type."
     )]
     Overlap,
-    /// Ids are there to tell rules apart.
     #[error("Same ID used for multiple configurations. IDs must be unique")]
     DuplicateId,
-    /// Too long an id.
     #[error("The ID of a configuration must be at most 255 characters")]
     LongId,
-    /// Too long a filter.
     #[error("Size of filter rule value cannot exceed 1024 bytes in UTF-8 representation")]
     LongFilter,
-    /// Too many rules.
     #[error("A bucket can have at most 100 notification configurations")]
     TooMany,
 }
 
-/// How rules name a target: it is shaped as that of a queue, the kind of target for which S3 lets any name be given.
+/// Returns a target's ARN. It has the form of a queue ARN, the kind of target for which S3 accepts any name.
 pub fn arn(target: &str, kind: &str) -> String {
     format!("arn:tenfour:sqs::{target}:{kind}")
 }
 
-/// The name and the kind of the target that an ARN names, in whichever region.
+/// Returns the target name and kind in an ARN, ignoring the region.
 pub fn parse_arn(arn: &str) -> Option<(&str, &str)> {
     let (_region, target) = arn.strip_prefix("arn:tenfour:sqs:")?.split_once(':')?;
     target.split_once(':')
 }
 
 impl NotificationRules {
-    /// Those of a bucket with these settings, which are read once.
+    /// Returns a bucket's rules, which are parsed once and cached in `settings`.
     pub fn for_bucket(settings: &BucketSettings) -> Option<Arc<Self>> {
         let text = settings.documents.get(DOCUMENT)?;
         Some(settings.memo.get_or_init(|| Self::from_text(text)))
     }
 
-    /// As a bucket keeps them.
+    /// Parses the stored form.
     pub fn from_text(text: &str) -> Self {
-        // Written by `to_text` alone.
+        // Only `to_text` writes this document.
         serde_json::from_str(text).unwrap_or_default()
     }
 
-    /// The inverse of [`NotificationRules::parse`].
+    /// The inverse of [`NotificationRules::from_text`].
     pub fn to_text(&self) -> String {
         serde_json::to_string(self).unwrap_or_default()
     }
 
-    /// The rule by which a change is an event. If no decoded filter matches, filters are compared literally, so that rules such as `c++/` that were
-    /// written without encoding do not lose their events.
+    /// Returns the rule that matches a change. If no decoded filter matches, filters are compared literally, so that rules such as `c++/` that were written without encoding do not lose their events.
     pub fn find(&self, kind: EventKind, key: &ObjectKey) -> Option<&Rule> {
         let matches =
             |prefix: &str, suffix: &str| key.as_str().starts_with(prefix) && key.as_str().ends_with(suffix);
@@ -152,7 +146,7 @@ impl NotificationRules {
         decoded.or_else(|| rules.find(|rule| matches(rule.prefix(), rule.suffix())))
     }
 
-    /// All of S3's checks but whether the targets exist.
+    /// Performs all of S3's checks, except whether the targets exist.
     pub fn check(&self) -> Result<(), RuleError> {
         if self.0.len() > RULES_MAX {
             return Err(RuleError::TooMany);
@@ -203,13 +197,13 @@ impl Rule {
     }
 }
 
-/// S3 expects filters encoded like the keys in events, with `+` for a space. One that is not valid encoding, such as `100%`, stands for itself.
+/// Decodes a filter. S3 expects filters encoded like the keys in events, with `+` for a space. Invalid encodings such as `100%` are taken literally.
 fn decode(filter: &str) -> Cow<'_, str> {
     let decoded = filter.contains(['%', '+']).then(|| percent_decode(filter, true));
     decoded.flatten().map_or(Cow::Borrowed(filter), Cow::Owned)
 }
 
-/// Whether an event can have both names.
+/// Whether some event matches both names.
 fn events_overlap(one: &str, other: &str) -> bool {
     let covers = |all: &str, name: &str| all.strip_suffix('*').is_some_and(|kind| name.starts_with(kind));
     one == other || covers(one, other) || covers(other, one)

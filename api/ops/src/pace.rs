@@ -1,6 +1,6 @@
-//! How slowly a client may send: a silence has a limit, and so has a trickle. And when those who send or take slowly have to make way.
+//! Protection against slow clients: an idle timeout, a minimum transfer rate, and eviction while others wait for resources.
 //!
-//! Only the time that was spent waiting for the client counts: a request that waits for the storage is not its fault.
+//! Only time spent waiting for the client counts, not time spent waiting for storage.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -9,21 +9,21 @@ use std::time::Duration;
 use tenfour_types::Scaled;
 use tokio::time::{Instant, timeout};
 
-/// Longest silence in a request's body.
+/// Maximum idle time within a request body.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
-/// So much waiting is granted at first; after that the rate is looked at every time that so much waiting has passed.
+/// Waiting time over which the rate is measured. The first window is a grace period.
 const WINDOW: Duration = Duration::from_secs(10);
-/// Slowest average rate in a window, bytes a second of waiting.
+/// Minimum average rate in a window, in bytes per second of waiting.
 const RATE_MIN: u64 = 64 << 10;
-/// The same of an object's bytes: they may come by a thin line, beside others.
+/// More lenient limits for object data, which may share a slow link with other transfers.
 const OBJECT_WINDOW: Duration = Duration::from_secs(60);
 const OBJECT_RATE_MIN: u64 = 1 << 10;
-/// While others wait for what a body holds, no silence may be so long, and after so much waiting the rate counts at once.
+/// During a shortage, this is both the idle timeout and the waiting time after which the minimum rate applies.
 const SHORTAGE_GRACE: Duration = Duration::from_secs(2);
-/// So often that is looked at.
+/// Interval between eviction checks.
 const SHORTAGE_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Watches one body.
+/// Enforces the limits on one body.
 pub struct SlowClientGuard {
     idle_timeout: Duration,
     window: Duration,
@@ -31,7 +31,7 @@ pub struct SlowClientGuard {
     in_grace_period: bool,
     waited: Duration,
     bytes: u64,
-    /// Of what the body holds.
+    /// Signals a shortage of the resource that this body holds.
     shortage: Option<Shortage>,
 }
 
@@ -42,7 +42,6 @@ impl Default for SlowClientGuard {
 }
 
 impl SlowClientGuard {
-    /// With limits of its own.
     pub fn new(idle_timeout: Duration, window: Duration) -> Self {
         Self {
             idle_timeout,
@@ -55,17 +54,17 @@ impl SlowClientGuard {
         }
     }
 
-    /// For a body that holds what may be short: it must not be slow while others wait for that.
+    /// Makes the body subject to eviction while others wait for the resource that it holds.
     pub fn with_shortage(self, shortage: Shortage) -> Self {
         Self { shortage: Some(shortage), ..self }
     }
 
-    /// For the bytes of an object.
+    /// Returns a guard with the limits for object data.
     pub fn for_object() -> Self {
         Self { rate_min: OBJECT_RATE_MIN, ..Self::new(IDLE_TIMEOUT.scaled(), OBJECT_WINDOW.scaled()) }
     }
 
-    /// Waits for what the client sends next; `None` when it is too slow.
+    /// Waits for the client's next data. Returns `None` if the client is too slow.
     pub async fn wait<T>(&mut self, next: impl Future<Output = T>) -> Option<T> {
         if self.is_too_slow() || self.should_evict(Duration::ZERO) {
             return None;
@@ -92,7 +91,7 @@ impl SlowClientGuard {
         }
     }
 
-    /// Whether others have waited for what it holds, and it is too slow, or silent for too long.
+    /// Whether there is a shortage, and this body is too slow or has been idle for too long.
     fn should_evict(&self, idle_time: Duration) -> bool {
         let (waited, grace) = (self.waited + idle_time, SHORTAGE_GRACE.scaled());
         self.shortage.as_ref().is_some_and(Shortage::is_active)
@@ -100,12 +99,12 @@ impl SlowClientGuard {
             && (idle_time >= grace || self.bytes < bytes_in(waited, self.rate_min))
     }
 
-    /// So many bytes came.
+    /// Records received bytes.
     pub fn received(&mut self, bytes: usize) {
         self.bytes += bytes as u64;
     }
 
-    /// Looks at the rate when a window has passed, and begins the next one.
+    /// Checks the rate at the end of a window, and starts the next one.
     fn is_too_slow(&mut self) -> bool {
         if self.waited < self.window {
             return false;
@@ -121,19 +120,19 @@ fn bytes_in(time: Duration, rate: u64) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(u64::MAX).saturating_mul(rate) / 1000
 }
 
-/// Tells those who hold memory and connections for slow clients that others have waited for some.
+/// Signals to holders of memory or connections that other requests are stalled waiting for them.
 #[derive(Debug, Clone, Default)]
 pub struct Shortage {
     waiting: Arc<AtomicUsize>,
 }
 
 impl Shortage {
-    /// Whether somebody has waited for long, and still does.
+    /// Whether any waiter is currently stalled.
     pub fn is_active(&self) -> bool {
         self.waiting.load(Ordering::Relaxed) > 0
     }
 
-    /// Waits for some; it is short when that takes longer than `patience`.
+    /// Awaits `acquire`, and signals a shortage once that has taken longer than `max_wait`.
     pub async fn track_wait<T>(&self, max_wait: Duration, acquire: impl Future<Output = T>) -> T {
         let mut acquire = pin!(acquire);
         if let Ok(acquire) = timeout(max_wait, acquire.as_mut()).await {
@@ -145,7 +144,7 @@ impl Shortage {
     }
 }
 
-/// Somebody who has waited for long.
+/// Counts as a stalled waiter until dropped.
 struct StalledWaiter<'a>(&'a AtomicUsize);
 
 impl Drop for StalledWaiter<'_> {

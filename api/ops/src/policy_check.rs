@@ -1,4 +1,4 @@
-//! Searches all stored policies: for statements that can never apply, and for those that a rename would disable.
+//! Scans all stored policies for statements that can never apply, and for those that a rename would disable.
 
 use crate::requester::{StoredPolicy, directory};
 use tenfour_access::policy::Finding;

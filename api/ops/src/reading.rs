@@ -1,7 +1,6 @@
-//! Reading an object on conditions, for every front.
+//! Conditional reads, shared by all front ends.
 //!
-//! Conditions are judged before the range, as RFC 9110 (section 13.2.2) has it: what was not modified is told so, whatever
-//! range is asked for.
+//! Preconditions are evaluated before the range, as RFC 9110 (section 13.2.2) requires, so an unmodified object yields 304 whatever the range.
 
 use crate::actions::{GET_OBJECT, LIST_BUCKET, LIST_VERSIONS};
 use crate::conditions::{Conditions, IfRange, Verdict};
@@ -16,55 +15,49 @@ use tenfour_metadata_client::api::index::PartPage;
 use tenfour_metadata_client::api::{Config, IndexQuery, IndexResponse, Precondition};
 use tenfour_types::{Attributes, CommandId, Manifest, ObjectKey, VersionId, VersionRef};
 
-/// What is asked for, and on which conditions.
+/// The parameters and preconditions of a read.
 #[derive(Debug, Clone, Default)]
 pub struct ReadRequest {
-    /// Which version; `None` for the current one.
+    /// `None` for the current version.
     pub version: Option<VersionRef>,
-    /// Which bytes.
     pub range: ReadRange,
-    /// What must hold of the object.
     pub conditions: Conditions,
-    /// What the range is bound to.
     pub if_range: Option<IfRange>,
-    /// The key that the client sends for it (SSE-C).
+    /// The SSE-C key.
     pub key: Option<CustomerKey>,
-    /// Whether who does not read its bytes wants to know its checksums.
+    /// Whether a metadata-only read requests the checksums.
     pub checksums: bool,
 }
 
-/// What became of it.
 pub enum ReadOutcome {
-    /// The object, and what of it is wanted, now that `If-Range` was judged.
+    /// The range to return after evaluating `If-Range`, and the open object.
     Reading(ReadRange, OpenObject),
-    /// The client has it already.
+    /// The client's copy is up to date.
     NotModified(ObjectMetadata),
 }
 
-/// What is known of an object that is not read.
+/// An object's metadata, without its data.
 pub struct ObjectMetadata {
-    /// Its manifest.
     pub manifest: Arc<Manifest>,
-    /// What belongs to it beside that.
     pub attributes: Attributes,
-    /// What clients call the version, where it has an id.
+    /// The version id, if the version has one.
     pub version_id: Option<VersionId>,
 }
 
 impl ObjectMetadata {
-    /// Without the attributes that the requester may not see.
+    /// Removes the attributes that the requester may not see.
     pub fn visible_to(self, access: &AccessRequest, config: &Config) -> Self {
         Self { attributes: access.visible(config, &self.attributes).into_owned(), ..self }
     }
 
-    /// What an object that was opened is known to be.
+    /// Extracts the metadata of an open object.
     pub fn from_open_object(OpenObject { manifest, attributes, version_id, .. }: OpenObject) -> Self {
         Self { manifest, attributes, version_id }
     }
 }
 
 impl ReadRequest {
-    /// Opens an object to read its bytes.
+    /// Opens an object to read its data.
     pub async fn get(
         &self,
         backend: &dyn Backend,
@@ -74,7 +67,7 @@ impl ReadRequest {
         self.decrypt(backend, access, key, (self.range, ReadRange::All)).await
     }
 
-    /// Opens it to know of it. Only a part's place must be asked of the pipeline.
+    /// Opens an object for its metadata. A range is passed to the pipeline only to locate a part.
     pub async fn head(
         &self,
         backend: &dyn Backend,
@@ -85,7 +78,7 @@ impl ReadRequest {
         self.decrypt(backend, access, key, (to_read, ReadRange::Head)).await
     }
 
-    /// Asks the pipeline for the first of `ask`, or, when the range does not count, for the second.
+    /// Opens the range `to_read.0`, or `to_read.1` if `If-Range` does not match.
     async fn decrypt(
         &self,
         backend: &dyn Backend,
@@ -134,7 +127,7 @@ impl ReadRequest {
         Ok(ReadOutcome::Reading(ReadRange::All, object))
     }
 
-    /// The range is as asked for: `If-Range`, if it is there, names this object.
+    /// Whether `If-Range` is absent or matches the object.
     fn range_applies(&self, manifest: &Manifest) -> bool {
         self.if_range.as_ref().is_none_or(|known| known.matches(manifest))
     }
@@ -148,7 +141,7 @@ impl ReadRequest {
     }
 }
 
-/// Opens an object for somebody who may read it. Who may not list the bucket does not learn either which keys are missing.
+/// Authorizes a read and opens the object. A requester that may not list the bucket gets access denied for missing keys.
 pub async fn decrypt(
     backend: &dyn Backend,
     access: &AccessRequest,
@@ -158,21 +151,21 @@ pub async fn decrypt(
 ) -> Result<OpenObject, ReadError> {
     let mut access = with_object_state(backend, access, key, version).await?;
     let mut opened = backend.get(&*access, key, version, requested).await;
-    // A newer policy wants to know the object.
+    // A newer policy depends on the object's attributes, so look them up and retry.
     if opened.is_err() && access.depends_on_object(&backend.config()) {
         access = Cow::Owned(with_object_state(backend, &access, key, version).await?.into_owned());
         opened = backend.get(&*access, key, version, requested).await;
     }
     let object = opened
         .map_err(|error| if must_hide_absence(backend, &access, key, &error) { denied() } else { error })?;
-    // It may have become another one since it was looked at.
+    // The object may have been replaced since its attributes were looked up.
     if access.is_stale_for(&object.attributes) {
         access.with_object(Some(object.attributes.clone())).check(&backend.config())?;
     }
     Ok(object)
 }
 
-/// Decides by what is known before a body is read, and of the object if the decision depends on it: that is known afterwards.
+/// Authorizes a request before its body is read, looking up the object if the decision depends on it. The returned request includes that object state.
 pub async fn authorise_early(
     backend: &dyn Backend,
     access: AccessRequest,
@@ -192,7 +185,7 @@ pub async fn authorise_early(
     decided.map(|_| access)
 }
 
-/// Adds the permission that a conditional write or delete needs: comparing an ETag reveals it, so it takes `s3:GetObject`.
+/// Adds the permission that a conditional write or delete needs: comparing an ETag reveals it, so it requires `s3:GetObject`.
 pub async fn with_conditional_access(
     backend: &dyn Backend,
     access: &AccessRequest,
@@ -202,7 +195,7 @@ pub async fn with_conditional_access(
     if !matches!(precondition, Precondition::Match(_)) {
         return Ok(access.clone());
     }
-    // The audit log names a request by the action that is decided first.
+    // The audit log names a request by the action that is authorized first.
     access.resolve_bucket(backend).await?;
     let read =
         authorise_early(backend, access.for_actions(&[GET_OBJECT], Some(key.as_str())), Some(key), None)
@@ -215,7 +208,7 @@ fn denied() -> ReadError {
     AccessError::Denied.into()
 }
 
-/// The same request, knowing its object if the decision depends on that.
+/// Attaches the object's attributes to the request if the decision depends on them.
 pub(super) async fn with_object_state<'a>(
     backend: &dyn Backend,
     access: &'a AccessRequest,
@@ -233,7 +226,7 @@ pub(super) async fn with_object_state<'a>(
     Ok(Cow::Owned(access.with_object(seen)))
 }
 
-/// Whether it would tell somebody that a key or a version is missing who may not know which there are.
+/// Whether `error` would reveal a missing key or version to a requester that may not list them.
 fn must_hide_absence(
     backend: &dyn Backend,
     access: &AccessRequest,
@@ -254,7 +247,7 @@ fn must_hide_absence(
     !by_prefix.is_allowed(&config) && listing.check(&config).is_err()
 }
 
-/// The same of an operation that changes an object.
+/// Applies `must_hide_absence` to the error of an operation that changes an object.
 pub(super) fn hide_absence(
     backend: &dyn Backend,
     access: &AccessRequest,
@@ -269,7 +262,7 @@ pub(super) fn hide_absence(
     if must_hide_absence(backend, access, key, &read_error) { denied().into() } else { error }
 }
 
-/// The parts of a version that was opened before, after a number, as long as it is known.
+/// Lists the parts of a previously opened version, starting after part `after`. Fails with `NoSuchKey` if the version is gone.
 pub async fn parts(
     backend: &dyn Backend,
     access: &AccessRequest,

@@ -1,7 +1,6 @@
-//! Every error of the operations as S3 says it: code, and a text that tells what to do. The only place that maps them, for every front.
+//! Maps every operation error to an S3 error code and an actionable message. All front ends share this mapping.
 //!
-//! A request whose outcome is unknown is `InternalError` (500 over HTTP), not `ServiceUnavailable`: S3 clients retry both, but 503
-//! says that nothing was done, which would be untrue. What carries `retry-after` did nothing.
+//! An unknown outcome is `InternalError` (HTTP 500), not `ServiceUnavailable`: S3 clients retry both, but 503 would wrongly claim that nothing was done. Errors with `retry-after` had no effect.
 
 use crate::OpError;
 use crate::dates::http_date;
@@ -13,10 +12,10 @@ use tenfour_metadata_client::api::ClusterRejection;
 pub use tenfour_types::native::Retry;
 use tenfour_types::{VersionId, native};
 
-/// Longest text that goes into a message of the native protocol, bytes.
+/// Maximum length of an error message in the native protocol, in bytes.
 const TEXT_BYTES_MAX: usize = 1024;
 
-/// An answer that is not what was asked for.
+/// An S3 error response.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Rejection {
     code: Cow<'static, str>,
@@ -27,7 +26,7 @@ pub struct Rejection {
 }
 
 impl Rejection {
-    /// With a code whose HTTP status is S3's own.
+    /// Creates an error with S3's standard HTTP status for `code`.
     pub fn new(code: impl Into<Cow<'static, str>>, message: impl Into<Cow<'static, str>>) -> Self {
         let (code, mut message) = (code.into(), message.into());
         // Messages quote the request, and clients cannot parse XML with these characters.
@@ -36,36 +35,33 @@ impl Rejection {
         }
         Self { code, status: None, message, headers: Vec::new(), retry: Retry::Never }
     }
-    /// The S3 code.
     pub fn code(&self) -> &str {
         &self.code
     }
-    /// The text.
     pub fn message(&self) -> &str {
         &self.message
     }
-    /// Whether it helps to ask again.
+    /// Whether retrying can help.
     pub fn retry(&self) -> Retry {
         self.retry
     }
-    /// The HTTP status, where the code does not say it.
+    /// Returns the HTTP status if it overrides the code's standard one.
     pub fn status(&self) -> Option<u16> {
         self.status
     }
-    /// Headers that go with it over HTTP.
+    /// Returns extra HTTP response headers.
     pub fn headers(&self) -> &[(&'static str, String)] {
         &self.headers
     }
-    /// With a header.
+    /// Adds a response header.
     pub fn header(mut self, name: &'static str, value: &str) -> Self {
         self.headers.push((name, value.to_owned()));
         self
     }
-    /// With a status of its own.
+    /// Overrides the HTTP status.
     pub fn with_status(self, status: u16) -> Self {
         Self { status: Some(status), ..self }
     }
-    /// Saying whether it helps to ask again.
     pub fn with_retry(self, retry: Retry) -> Self {
         Self { retry, ..self }
     }
@@ -93,7 +89,7 @@ fn unavailable(reason: &str) -> Rejection {
     rejection("ServiceUnavailable", text).header("retry-after", "1").with_retry(Retry::Later)
 }
 
-/// Too much at once.
+/// Returns the `SlowDown` error for an overloaded gateway.
 pub fn slow_down() -> Rejection {
     rejection("SlowDown", "Too many requests are waiting for memory. Please reduce your request rate.")
         .header("retry-after", "1")
@@ -144,7 +140,7 @@ fn outcome_unknown() -> Rejection {
 impl From<KeyError> for Rejection {
     fn from(error: KeyError) -> Self {
         match error {
-            // Who may mend it is told by the gateway's log and by `tenfour status`.
+            // Operators learn of this from the gateway's log and from `tenfour status`.
             KeyError::NoMasterKey | KeyError::WrongMasterKey(_) => {
                 rejection("NotImplemented", error.to_string())
             }

@@ -1,8 +1,6 @@
-//! Who asks, and whether they may: every request, whatever carries it, passes the one decision here.
+//! The requester and its authorization. Every request, over any protocol, is decided here.
 //!
-//! It is made by `tenfour_access` from the policies of who asks, the policy of the bucket and its lists of grants. Users own the buckets that
-//! they create, and may do everything in them that nothing denies; root may do everything. The decision is bound to the secret that the request
-//! was signed with, so that a request signed with a secret that was replaced is refused as soon as the newer version is seen.
+//! `tenfour_access` decides from the requester's policies, the bucket policy and the ACLs. Users own the buckets that they create, and may do anything in them that is not denied; root may do everything. The decision is bound to the secret that signed the request, so a request signed with a replaced secret is denied as soon as the newer configuration is seen.
 
 mod access_request;
 mod bucket_policies;
@@ -30,43 +28,41 @@ use tenfour_access::{
 use tenfour_metadata_client::api::{Config, User};
 use tenfour_types::BucketName;
 
-/// What a request says of itself, for the conditions of policies. Asked only where there are policies.
+/// Supplies a request's condition keys. Called only if policies apply.
 pub trait ConditionSource: Send + Sync {
-    /// Adds its condition keys.
     fn add_to(&self, context: &mut Context);
 }
 
-/// A user whose signature was verified, or nobody.
+/// An authenticated or anonymous requester.
 #[derive(Clone)]
 pub struct Requester {
-    /// The access key; empty when nothing was signed.
+    /// Empty for anonymous requests.
     pub access_key: String,
     secret_key: Arc<str>,
     arrival: Option<RequestContext>,
     session: Option<Arc<Session>>,
-    /// Condition keys for everything that it requests. They override those of the request's head.
+    /// Condition keys for all of this requester's decisions. They override those from the request's headers.
     condition_values: Vec<Arc<[ConditionValue]>>,
 }
 
-/// How a request came, and what became of it.
+/// A request's connection details and audit trail.
 #[derive(Clone)]
 pub struct RequestContext {
-    /// From which address, where that is known.
+    /// The client's address, if known.
     pub address: Option<IpAddr>,
-    /// Whether the client spoke TLS.
+    /// Whether the client used TLS.
     pub is_tls: bool,
     /// The TLS version of the connection to this gateway, such as `1.3`.
     pub tls_version: Option<&'static str>,
     /// The region of this gateway.
     pub region: Option<Arc<str>>,
-    /// The id that it was given.
+    /// The request id.
     pub id: Arc<str>,
     condition_source: Arc<OnceLock<Box<dyn ConditionSource>>>,
     trail: Arc<AuditTrail>,
 }
 
 impl RequestContext {
-    /// A request from there, of this id.
     pub fn new(address: Option<IpAddr>, id: &str) -> Self {
         let id = id.into();
         Self {
@@ -80,7 +76,6 @@ impl RequestContext {
         }
     }
 
-    /// The same, of a client that spoke TLS or did not.
     pub fn with_tls(self, is_tls: bool) -> Self {
         Self { is_tls, ..self }
     }
@@ -92,7 +87,7 @@ impl RequestContext {
         Self { region: Some(region.into()), tls_version, ..self }
     }
 
-    /// Notes what the request says of itself, once.
+    /// Sets the source of the request's condition keys. Later calls are ignored.
     pub fn set_condition_source(&self, condition_source: impl ConditionSource + 'static) {
         let _ = self.condition_source.set(Box::new(condition_source));
     }
@@ -102,28 +97,28 @@ impl RequestContext {
         self.trail.record(verdict);
     }
 
-    /// What was decided, if anything was asked.
+    /// Returns the first decision, if any.
     pub fn verdict(&self) -> Option<Verdict> {
         self.trail.first().map(|entry| entry.verdict)
     }
 
-    /// All decisions so far.
+    /// Returns all decisions so far.
     pub fn trail(&self) -> &AuditTrail {
         &self.trail
     }
 
-    /// The same, for a question of which the audit log is not told.
+    /// Returns a copy whose decisions do not reach the audit log.
     fn unaudited(&self) -> Self {
         Self { trail: Arc::default(), ..self.clone() }
     }
 
-    /// The same request is decided again with each newer version that turns up, mostly alike.
+    /// Used to skip duplicates: a request is reauthorized for each newer configuration, usually with the same result.
     fn is_recorded(&self, action: &str, resource: &str, decision: &Decision) -> bool {
         self.trail.contains(action, resource, decision)
     }
 }
 
-/// Everybody whom a version of the cluster's users knows.
+/// Returns the IAM directory for `config`, derived incrementally from an earlier one.
 pub fn directory(config: &Config) -> Arc<Directory> {
     config.derive(|known: &Arc<Directory>, other| {
         let keys = other.users.diff(&config.users);
@@ -148,12 +143,11 @@ fn credential(user: &User) -> Credential<'_> {
     }
 }
 
-/// The cluster's administrator: whose buckets are that nobody else owns.
+/// Returns the root user, which owns all buckets that have no other owner.
 pub fn root(config: &Config) -> Option<&User> {
     directory(config).root_keys().find_map(|key| config.users.get(key.access_key))
 }
 
-/// Who signed nothing.
 static ANONYMOUS: LazyLock<Arc<Identity>> = LazyLock::new(|| {
     Arc::new(Identity {
         principal: Principal::anonymous(),
@@ -164,7 +158,7 @@ static ANONYMOUS: LazyLock<Arc<Identity>> = LazyLock::new(|| {
     })
 });
 
-/// What is asked about: an action, and what it is done to.
+/// An action and its resource.
 #[derive(Clone, Copy)]
 struct AccessQuery<'a> {
     action: &'a str,
@@ -172,7 +166,7 @@ struct AccessQuery<'a> {
 }
 
 impl Requester {
-    /// The user of this access key, whose signature was verified with this secret.
+    /// Creates the requester for a signature that was verified with `secret_key`.
     pub fn new(access_key: &str, secret_key: &str) -> Self {
         Self {
             access_key: access_key.to_owned(),
@@ -183,22 +177,21 @@ impl Requester {
         }
     }
 
-    /// Who signed nothing, and may do what everybody may.
+    /// Returns the requester of unsigned requests.
     pub fn anonymous() -> Self {
         Self::new("", "")
     }
 
-    /// Whether it signed nothing.
     pub fn is_anonymous(&self) -> bool {
         self.access_key.is_empty()
     }
 
-    /// Whether it signed with temporary credentials.
+    /// Whether the request was signed with temporary credentials.
     pub fn is_temporary(&self) -> bool {
         self.session.is_some()
     }
 
-    /// The same, of a request of which this is known.
+    /// Attaches the request's context.
     pub fn with_request_context(mut self, arrival: Option<&RequestContext>) -> Self {
         self.arrival = arrival.cloned();
         self
@@ -210,18 +203,18 @@ impl Requester {
         self
     }
 
-    /// The same, when it signed with temporary credentials whose token was verified.
+    /// Attaches the session of a verified token, if it belongs to this access key.
     pub fn with_session(mut self, session: Option<&Arc<Session>>) -> Self {
         self.session = session.filter(|session| session.access_key == self.access_key).cloned();
         self
     }
 
-    /// The same, for a question of which the audit log is not told.
+    /// Returns a copy whose decisions do not reach the audit log.
     pub fn unaudited(&self) -> Self {
         Self { arrival: self.arrival.as_ref().map(RequestContext::unaudited), ..self.clone() }
     }
 
-    /// How the request arrived, if that is known.
+    /// Returns the request's context, if it has one.
     pub fn arrival(&self) -> Option<&RequestContext> {
         self.arrival.as_ref()
     }
@@ -231,13 +224,13 @@ impl Requester {
         &self.secret_key
     }
 
-    /// The user as a version knows it, if it may do anything at all.
+    /// Returns the user's record in `config`. Fails if the key is unknown or disabled, or its secret has changed.
     pub fn user<'a>(&self, config: &'a Config) -> Result<&'a User, AccessError> {
         let user = config.users.get(&self.access_key).filter(|user| user.enabled);
         user.filter(|user| *user.secret_key == *self.secret_key).ok_or(AccessError::Denied)
     }
 
-    /// Who it is as a version knows it, with its policies, if it may do anything at all.
+    /// Returns the requester's identity and policies in `config`. Fails if its credentials are no longer valid.
     pub fn identity(&self, config: &Config) -> Result<Arc<Identity>, AccessError> {
         if self.is_anonymous() {
             return Ok(ANONYMOUS.clone());
@@ -256,13 +249,12 @@ impl Requester {
         identity.ok_or(AccessError::Denied)
     }
 
-    /// This user's request for a bucket.
+    /// Starts an access request for a bucket.
     pub fn access_request(&self, bucket: BucketName, expected_owner: Option<&str>) -> AccessRequest {
         AccessRequest::new(self.clone(), bucket, expected_owner)
     }
 
-    /// Who it is, if it may do what no policy of a bucket speaks of, such as listing buckets. Users with buckets of their own may, unless
-    /// something denies it.
+    /// Authorizes an action that no bucket policy governs, such as listing buckets, and returns the identity. Users with an owner id are allowed unless a policy denies it.
     pub fn authorise(
         &self,
         config: &Config,
@@ -276,8 +268,7 @@ impl Requester {
         if is_allowed { Ok(identity) } else { Err(AccessError::Denied) }
     }
 
-    /// Whether policies let it use an encryption key: that it owns buckets gives it no right to one. The audit log is told of a refusal alone, since
-    /// what was asked for is to read or to store an object.
+    /// Authorizes the use of an encryption key by policies alone: owning buckets grants no right to it. Only denials are audited, since the request's own action is the read or write.
     pub fn authorise_key_use(&self, config: &Config, action: &str, key: &str) -> Result<(), AccessError> {
         let identity = self.identity(config)?;
         let unaudited_requester = self.unaudited();
@@ -294,7 +285,7 @@ impl Requester {
         Err(AccessError::Denied)
     }
 
-    /// Decides, and keeps the verdict for the audit log.
+    /// Decides, and records the verdict for the audit log.
     fn decide(
         &self,
         rules: &ApplicablePolicies<'_>,
@@ -329,7 +320,7 @@ impl Requester {
         is_allowed
     }
 
-    /// What conditions may ask about it, whatever it wants. What they ask about who asks is the decision's own.
+    /// Builds the condition keys that do not depend on the action. Those that describe the principal are supplied during evaluation.
     fn context(&self, config: &Config, identity: &Identity) -> Context {
         let mut context = base_context();
         if let Some(session) = &self.session {
@@ -337,7 +328,7 @@ impl Requester {
         }
         for (name, value) in directory(config).tags_of(&identity.principal).into_iter().flatten() {
             let key = format!("aws:PrincipalTag/{name}");
-            // A session's own tags count for more than those of its role.
+            // Session tags take precedence over the role's tags.
             if context.get(&key).is_none() {
                 context.add(&key, &**value);
             }
@@ -375,7 +366,7 @@ fn overwrite(context: &mut Context, values: &[ConditionValue]) {
     values.iter().for_each(|(key, value)| context.add(key, &**value));
 }
 
-/// The rules that come with who asks.
+/// Returns the identity's own policies.
 fn identity_rules(identity: &Identity) -> ApplicablePolicies<'_> {
     ApplicablePolicies {
         identity: &identity.policies,

@@ -1,4 +1,4 @@
-//! Object lock: which buckets have it, and what may be asked of them.
+//! Object lock: validates and applies retention requests.
 
 use crate::actions::BYPASS_GOVERNANCE;
 use crate::rejection::Rejection;
@@ -9,7 +9,7 @@ use tenfour_metadata_client::api::Config;
 use tenfour_metadata_client::api::index::AttributeChange;
 use tenfour_types::{Headers, ObjectKey, Retention, RetentionMode, VersionRef};
 
-/// Refuses headers that ask for a lock which the new version cannot have.
+/// Rejects object lock headers that are invalid for the new version.
 pub async fn admit(
     backend: &dyn Backend,
     access: &AccessRequest,
@@ -22,20 +22,19 @@ pub async fn admit(
     attributes::check(headers)?.retention.map_or(Ok(()), require_future)
 }
 
-/// Refuses a bucket without object lock.
+/// Fails if the bucket does not have object lock enabled.
 pub async fn require_object_lock(backend: &dyn Backend, access: &AccessRequest) -> Result<(), OpError> {
     let has_lock = |config: &Config| -> Result<bool, AccessError> {
         Ok(config.settings_of(access.check(config)?.id).object_lock.is_some())
     };
-    // Once it is on it stays.
+    // Object lock cannot be disabled, so a cached "enabled" is never stale.
     if has_lock(&backend.config()) == Ok(true) || has_lock(&*backend.refresh_config().await?)? {
         return Ok(());
     }
     Err(OpError::Invalid("Bucket is missing Object Lock Configuration".to_owned()))
 }
 
-/// Whether a request may end or shorten retentions in governance mode, as it wants to. It goes on without that right if it has not got it, and
-/// loses what it began with the right when that is taken away meanwhile.
+/// Returns the request to authorise, and whether it bypasses governance retention. Without the permission, the request proceeds without the bypass. With it, the permission becomes required, so revoking it mid-request fails the request.
 pub fn with_governance_bypass(
     backend: &dyn Backend,
     access: &AccessRequest,
@@ -94,7 +93,7 @@ pub(super) async fn has_just_ended(
     }
 }
 
-/// Refuses a retention that has ended. It frees nothing to be wrong here: what is locked now is decided by the cluster's time.
+/// Rejects a retention date in the past. A wrong local clock cannot unlock anything here, since locks are enforced by cluster time.
 pub fn require_future(retention: Retention) -> Result<(), Rejection> {
     if retention.until_ms > now_ms() {
         return Ok(());

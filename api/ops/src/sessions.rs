@@ -1,4 +1,4 @@
-//! Tokens of temporary credentials. A token says all that is known of its session, and only gateways of the cluster can make or read one.
+//! Session tokens for temporary credentials. A token is self-contained, and only the cluster's gateways can create or read one.
 //!
 //! ```text
 //!   0  format = 1               u8
@@ -6,8 +6,7 @@
 //!   9  nonce                    [24]    random
 //!  33  XChaCha20-Poly1305 of the session as JSON, its tag (16) at the end; the first 9 bytes are authenticated with it
 //! ```
-//! As text it is base64 for URLs. The key comes from a secret in one of IAM's documents, and so does the secret key of every session, by its access
-//! key. Who removes that document, or puts another in its place, ends all sessions. Who gives a user another secret key ends those of that user.
+//! Its text form is URL-safe base64. The encryption key is derived from a secret in an IAM document, as is each session's secret key, from its access key. Removing or replacing that document revokes all sessions. Changing a user's secret key revokes that user's sessions.
 
 use aws_lc_rs::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
 use base64::Engine as _;
@@ -20,14 +19,14 @@ use tenfour_metadata_client::api::Config;
 use thiserror::Error;
 use zeroize::Zeroizing;
 
-/// The document with the secret.
+/// Name of the IAM document that holds the secret.
 pub const KEY_DOCUMENT: &str = "sts/key";
-/// What the access keys of sessions begin with.
+/// Prefix of session access keys.
 pub const ACCESS_KEY_PREFIX: &str = "ASIA";
-/// Longest token: with it, a request's headers pass common proxies, and a login over RDMA is one message.
+/// Maximum token length, chosen so that request headers pass common proxies, and an RDMA login fits in one message.
 pub const TOKEN_BYTES_MAX: usize = 7168;
 
-/// What is known here is never further behind: such a token is none.
+/// A gateway's configuration never lags by this many versions, so a token that is further ahead is invalid.
 const VERSIONS_AHEAD_MAX: u64 = 10_000;
 const FORMAT: u8 = 1;
 const HEADER_BYTES: usize = 9;
@@ -36,45 +35,43 @@ const TAG_BYTES: usize = 16;
 const TOKEN_CONTEXT: &str = "tenfour 2026 session tokens v1";
 const SECRET_CONTEXT: &str = "tenfour 2026 secret keys of sessions v1";
 const DIGEST_CONTEXT: &str = "tenfour 2026 digests of secret keys in sessions v1";
-/// Of a user's secret key: 24 characters.
+/// Length of the digest of a user's secret key; 24 characters when encoded.
 const DIGEST_BYTES: usize = 18;
-/// Gives 40 characters, as the secret keys of Amazon have.
+/// Encodes to 40 characters, like Amazon's secret keys.
 const SECRET_KEY_BYTES: usize = 30;
 
-/// Why there is no session.
+/// Reason why a token was rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum TokenError {
-    /// It was not issued here, not for this access key, or revoked with all others.
+    /// The token was not issued by this cluster or for this access key, or all sessions were revoked.
     #[error("the token was not issued by this cluster, or does not belong to the access key")]
     Invalid,
-    /// It was once good.
     #[error("the token has expired")]
     Expired,
-    /// It was issued by newer users and buckets than are known here.
+    /// The token was issued under a newer configuration than this gateway has.
     #[error("the token is newer than this gateway's copy of the configuration")]
     Newer,
 }
 
-/// What all gateways know alike, and nobody else.
+/// Session keys, derived from a secret that only the gateways share.
 pub struct SessionKeyring {
     tokens: Zeroizing<[u8; 32]>,
     secrets: [u8; 32],
     digests: [u8; 32],
 }
 
-/// The document's text.
+/// JSON form of the key document.
 #[derive(Serialize, Deserialize)]
 struct KeyDocument {
-    /// Hexadecimal.
     secret: String,
 }
 
-/// The document of a new secret.
+/// Returns the key document for a new secret.
 pub fn new_key_document(secret: [u8; 32]) -> String {
     serde_json::to_string(&KeyDocument { secret: hex::encode(secret) }).unwrap_or_default()
 }
 
-/// The keys, if sessions were ever issued.
+/// Returns the keyring, or `None` if no session has ever been issued.
 pub fn keys(config: &Config) -> Option<Arc<SessionKeyring>> {
     let keys = config.memo.get_or_init(|| {
         let text = config.identities.documents.get(KEY_DOCUMENT)?;
@@ -85,12 +82,12 @@ pub fn keys(config: &Config) -> Option<Arc<SessionKeyring>> {
     Option::clone(&keys)
 }
 
-/// Whether it can be the access key of a session.
+/// Whether `access_key` has the prefix of a session's access key.
 pub fn is_session_key(access_key: &str) -> bool {
     access_key.starts_with(ACCESS_KEY_PREFIX)
 }
 
-/// The session of a token that came with this access key, now.
+/// Decrypts a token, and checks its access key and expiry.
 pub fn session(config: &Config, token: &str, access_key: &str, now_s: u64) -> Result<Session, TokenError> {
     let sealed = (token.len() <= TOKEN_BYTES_MAX).then(|| URL_SAFE_NO_PAD.decode(token).ok()).flatten();
     let sealed = sealed.ok_or(TokenError::Invalid)?;
@@ -107,8 +104,7 @@ pub fn session(config: &Config, token: &str, access_key: &str, now_s: u64) -> Re
     if session.expires_s <= now_s { Err(TokenError::Expired) } else { Ok(session) }
 }
 
-/// Whether a session that was signed with this secret key still counts: what secrets of sessions come from was not replaced, nor was the secret key
-/// of the user who asked for it.
+/// Whether a session whose request was signed with `secret_key` is still valid: neither the cluster's session secret nor the issuing user's secret key has changed.
 pub fn is_valid(config: &Config, session: &Session, secret_key: &str) -> bool {
     let Some(keys) = keys(config).filter(|keys| keys.secret_key(&session.access_key) == secret_key) else {
         return false;
@@ -132,19 +128,19 @@ impl SessionKeyring {
         }
     }
 
-    /// What stands for a user's secret key in its sessions.
+    /// Returns the digest that represents a user's secret key in its sessions.
     pub fn digest(&self, secret_key: &str) -> String {
         let hash = blake3::keyed_hash(&self.digests, secret_key.as_bytes());
         URL_SAFE_NO_PAD.encode(&hash.as_bytes()[..DIGEST_BYTES])
     }
 
-    /// The secret key that belongs to a session's access key.
+    /// Derives a session's secret key from its access key.
     pub fn secret_key(&self, access_key: &str) -> String {
         let hash = blake3::keyed_hash(&self.secrets, access_key.as_bytes());
         URL_SAFE_NO_PAD.encode(&hash.as_bytes()[..SECRET_KEY_BYTES])
     }
 
-    /// The token of a session that is issued by this version of users and buckets; `None` when there is too much in it.
+    /// Creates the token for a session issued under `config`. Returns `None` if it would be too long.
     pub fn token(&self, session: &Session, config: &Config, nonce: [u8; NONCE_BYTES]) -> Option<String> {
         let mut sealed = vec![FORMAT];
         sealed.extend_from_slice(&config.version.0.to_le_bytes());

@@ -1,4 +1,4 @@
-//! Access control lists, as buckets keep them among their settings, and objects among their attributes.
+//! Access control lists, stored in bucket settings and in object attributes.
 
 use std::sync::Arc;
 use tenfour_access::acl::AclTarget;
@@ -8,12 +8,12 @@ use tenfour_metadata_client::api::Bucket;
 use tenfour_metadata_client::api::cluster::BucketSettings;
 use tenfour_types::Attributes;
 
-/// The document with the grants of a bucket, as [`Acl::to_text`] has them.
+/// Name of the bucket document that holds its grants, in the format of [`Acl::to_text`].
 pub const ACL: &str = "acl";
-/// The document that names the [`Ownership`] of a bucket's objects.
+/// Name of the bucket document that holds its [`Ownership`] setting.
 pub const OWNERSHIP: &str = "ownershipControls";
 
-/// To whom the objects of a bucket belong. Where the controls were removed it is [`Ownership::ObjectWriter`], as on S3.
+/// Returns the bucket's object ownership setting. If the controls were deleted it is [`Ownership::ObjectWriter`], as on S3.
 pub fn ownership(settings: &BucketSettings) -> Ownership {
     match settings.documents.get(OWNERSHIP).map(String::as_str) {
         Some("") => Ownership::ObjectWriter,
@@ -22,23 +22,23 @@ pub fn ownership(settings: &BucketSettings) -> Ownership {
     }
 }
 
-/// Whether lists count in a bucket.
+/// Whether ACLs are in effect for the bucket.
 pub fn are_enabled(settings: &BucketSettings) -> bool {
     ownership(settings) != Ownership::BucketOwnerEnforced
 }
 
-/// The list of a bucket, as it counts.
+/// Returns the effective ACL of a bucket.
 pub fn bucket_acl(bucket: &Bucket, settings: &BucketSettings) -> Arc<Acl> {
     let read = || {
         let text = settings.documents.get(ACL).filter(|_| are_enabled(settings));
         Acl::from_text(&bucket.owner, text.map(String::as_str))
     };
     let cached = settings.memo.get_or_init(read);
-    // The buckets of a user who was removed are root's.
+    // The cached ACL may name a previous owner: a deleted user's buckets pass to root.
     if cached.owner == bucket.owner { cached } else { Arc::new(read()) }
 }
 
-/// The list of an object, as it counts.
+/// Returns the effective ACL of an object.
 pub fn object_acl(bucket: &Bucket, settings: &BucketSettings, attributes: &Attributes) -> Acl {
     if !are_enabled(settings) {
         return Acl::private(&bucket.owner);
@@ -46,7 +46,7 @@ pub fn object_acl(bucket: &Bucket, settings: &BucketSettings, attributes: &Attri
     Acl::from_text(attributes.owner().unwrap_or(&bucket.owner), attributes.grants())
 }
 
-/// Which grant of the bucket, or of the object that was looked at, allows an action.
+/// Returns the grant, in the bucket's ACL or the given object's, that allows `action`.
 pub fn find_grant(
     (bucket, settings): (&Bucket, &BucketSettings),
     object: Option<&Attributes>,
@@ -65,7 +65,7 @@ pub fn find_grant(
     })
 }
 
-/// Says to whom a new version belongs, by the settings that are in force when it comes to be: to its writer, unless somebody was named before.
+/// Sets the owner of a new version, using the settings in force when it is committed. The owner is the writer, unless one was already set.
 pub fn assign_owner(
     attributes: &mut Attributes,
     bucket: &Bucket,

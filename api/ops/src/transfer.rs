@@ -1,4 +1,4 @@
-//! What a front (HTTP or RDMA) hands to the pipelines `put` and `get`, and what it gets back. No protocol's types in here.
+//! Protocol-independent types exchanged between the front ends (HTTP and RDMA) and the `put` and `get` pipelines.
 
 use crate::notification::{DOCUMENT, NotificationRules, parse_arn};
 use crate::stored_acls;
@@ -16,48 +16,44 @@ use tenfour_types::{
 };
 use thiserror::Error;
 
-/// Decides, by a given version of buckets and users, whether this request may be done. Asked again whenever that version turns
-/// out to be old, so a decision is never acted on after its revocation was acknowledged.
+/// Authorises a request against a given configuration (buckets and users). It is called again whenever that configuration turns out to be stale, so a permission is never used after its revocation has been acknowledged.
 pub trait Authorise: Send + Sync {
-    /// The bucket that the request may work on, or why not.
+    /// Returns the request's bucket, if access is allowed.
     fn check(&self, config: &Config) -> Result<Bucket, AccessError>;
-    /// The name of that bucket, where it is known before anything is decided.
+    /// Returns the bucket's name, if it is known before authorisation.
     fn bucket_name(&self) -> Option<&BucketName> {
         None
     }
-    /// Who it is, for events: asked only in a bucket that has some.
+    /// Identifies the requester in events. Called only for buckets with a notification configuration.
     fn event_origin(&self) -> EventOrigin {
         EventOrigin::default()
     }
-    /// To whom what it writes belongs, where that is not the bucket's owner: asked only in a bucket that has lists of grants.
+    /// Returns the owner of objects written by this request, if that is not the bucket's owner. Called only for buckets with ACLs enabled.
     fn writer(&self, _: &Config) -> Option<String> {
         None
     }
 }
 
-/// Who asks for a change, as events tell it.
+/// The origin of a change, as reported in events.
 #[derive(Clone, Debug, Default)]
 pub struct EventOrigin {
     /// The access key; empty for the cluster itself.
     pub user: String,
-    /// From which address.
+    /// The client's address.
     pub address: String,
-    /// The id of the request.
     pub request: String,
-    /// What it is when an object is stored.
+    /// The kind of event raised when the request stores an object.
     pub event_kind: EventKind,
 }
 
-/// A bucket as a request may use it, with its settings of the same version.
+/// A bucket that a request has been authorised to use, with its settings from the same configuration version.
 #[derive(Clone, Debug)]
 pub struct OpenBucket {
-    /// The bucket.
     pub bucket: Bucket,
-    /// How it treats its objects.
     pub settings: Arc<BucketSettings>,
-    /// Who asks, in a bucket that has events.
+    /// Set if the bucket has a notification configuration.
     event_origin: Option<Arc<EventOrigin>>,
-    /// Who owns what is written, in a bucket that has lists of grants.
+    /// Owner of written objects, if the bucket has ACLs enabled.
     pub writer: Option<Arc<str>>,
 }
 
@@ -70,13 +66,13 @@ impl Deref for OpenBucket {
 }
 
 impl OpenBucket {
-    /// With its settings of that version.
+    /// Pairs a bucket with its settings in `config`.
     pub fn new(bucket: Bucket, config: &Config) -> Self {
         let settings = config.settings_of(bucket.id);
         Self { bucket, settings, event_origin: None, writer: None }
     }
 
-    /// The same, for this request.
+    /// Adds the request's writer and event origin, if the bucket needs them.
     pub fn for_request(mut self, authoriser: &dyn Authorise, config: &Config) -> Self {
         self.writer = stored_acls::are_enabled(&self.settings)
             .then(|| authoriser.writer(config))
@@ -87,7 +83,7 @@ impl OpenBucket {
         self
     }
 
-    /// Says that a change is an event, if the bucket wants to be told of it.
+    /// Returns the notification for a change, if one of the bucket's rules matches it.
     pub fn notification(&self, kind: EventKind, key: &ObjectKey, at_ms: u64) -> Option<EventNotification> {
         let rules = NotificationRules::for_bucket(&self.settings)?;
         let rule = rules.find(kind, key)?;
@@ -109,13 +105,12 @@ impl OpenBucket {
         })
     }
 
-    /// Whether versions have ids here, or had some once.
+    /// Whether versioning is enabled or suspended.
     pub fn has_versions(&self) -> bool {
         self.settings.versioning != Versioning::Off
     }
 
-    /// How an object becomes a version here; `None` when it is the only one of its key, has nothing beside its bytes and nobody is told, as
-    /// in every bucket of level 2.
+    /// Returns the version parameters of a new object. Returns `None` if the bucket is unversioned and the object has no attributes and raises no event, as in every bucket at level 2.
     pub fn new_version(
         &self,
         key: &ObjectKey,
@@ -146,79 +141,73 @@ impl OpenBucket {
 
 const DAY_MS: u64 = 86_400_000;
 
-/// A request that may not be done.
+/// Reason why a request is not allowed.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum AccessError {
-    /// Unknown or disabled user, or somebody else's bucket.
+    /// The user is unknown or disabled, or has no access to the bucket.
     #[error("access denied")]
     Denied,
-    /// No such bucket.
     #[error("the bucket does not exist")]
     NoSuchBucket,
-    /// A quota of the bucket or its owner would be exceeded: which, and by how much.
+    /// A quota of the bucket or its owner would be exceeded. The text says which, and by how much.
     #[error("{0}")]
     QuotaExceeded(String),
 }
 
-/// The bytes of an object on their way in, in order. The checksums that the client gave are computed as they pass; the MD5 is
-/// not, since that is better done for many objects side by side.
+/// The body of an incoming object. The source computes the client's checksums as it is read, but not the MD5, which is faster to compute for many objects in parallel.
 #[async_trait::async_trait]
 pub trait Source: Send {
-    /// How many there will be.
+    /// Returns the total size in bytes.
     fn size(&self) -> u64;
-    /// If not, [`Source::size`] is an upper bound. It shrinks to the real size before the last byte is read, or in [`Source::ready`] if
-    /// there are no bytes.
+    /// If false, [`Source::size`] is an upper bound. It shrinks to the real size before the last byte is read, or in [`Source::ready`] if there are no bytes.
     fn is_size_exact(&self) -> bool {
         true
     }
-    /// Waits until the client has sent more, where that can be told before memory is there for it. Nothing is lost when this is dropped.
+    /// Waits until the client has sent more data, if that can be detected without a buffer. Cancel-safe.
     async fn ready(&mut self) -> Result<(), SourceError> {
         Ok(())
     }
-    /// Fills the beginning of `into`: at least one byte unless the end was reached, then 0.
+    /// Reads at least one byte into `into`, or returns 0 at the end.
     async fn read(&mut self, into: &mut [u8]) -> Result<usize, SourceError>;
-    /// Whether the MD5 of the bytes has to be known, whatever the ETag is.
+    /// Whether the MD5 is needed, regardless of the ETag.
     fn wants_md5(&self) -> bool {
         false
     }
-    /// Whether their CRC-64/NVME has to be known. Of what is encrypted it is computed for this alone.
+    /// Whether the CRC-64/NVME is needed. For encrypted objects it requires an extra computation.
     fn wants_crc64(&self) -> bool {
         true
     }
-    /// Whether the ETag is to tell nothing of the bytes, as that of an object under SSE-KMS or SSE-C: then it is random.
+    /// Whether the ETag must be random instead of the MD5, as with SSE-KMS and SSE-C.
     fn hides_md5(&self) -> bool {
         false
     }
-    /// By which the bytes are encrypted before they are stored; `None`: not at all. What wraps it is among the object's attributes.
+    /// Returns the key with which to encrypt the data, if any. Its wrapped form is in the object's attributes.
     fn data_key(&self) -> Option<&DataKey> {
         None
     }
-    /// Called once, after exactly [`Source::size`] bytes: verifies what the client said of them (length, Content-MD5,
-    /// `x-amz-checksum-*`, signed payload hash, trailers). Nothing is committed when this fails.
+    /// Called once, after exactly [`Source::size`] bytes. Verifies the client's claims (length, Content-MD5, `x-amz-checksum-*`, signed payload hash, trailers). Nothing is committed if it fails.
     async fn finish(&mut self, digested: ComputedDigests) -> Result<Summary, SourceError>;
 }
 
-/// What whoever took the bytes of a [`Source`] found them to be.
+/// Digests that the consumer of a [`Source`] has computed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ComputedDigests {
-    /// Their ETag.
     pub etag: ETag,
-    /// Their MD5: always there when [`Source::wants_md5`] says so.
+    /// Always set if [`Source::wants_md5`] is true.
     pub md5: Option<[u8; 16]>,
-    /// Their CRC-64/NVME, which the encoder's block checksums give: always there when [`Source::wants_crc64`] says so.
+    /// Derived from the encoder's block checksums. Always set if [`Source::wants_crc64`] is true.
     pub crc64: Option<u64>,
 }
 
-/// What is known of the bytes when all have passed.
+/// The ETag and checksums of a complete body.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Summary {
-    /// Of all bytes.
     pub etag: ETag,
     /// Verified or computed.
     pub checksums: Vec<Checksum>,
 }
 
-/// The client did not send what it said it would.
+/// An error in receiving or verifying a request body.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum SourceError {
     /// Fewer bytes than announced, or the connection broke.
@@ -227,43 +216,34 @@ pub enum SourceError {
     /// More bytes than announced.
     #[error("the request body is longer than declared")]
     TooLong,
-    /// Content-MD5 is another.
     #[error("the body's MD5 does not match the value provided")]
     Md5Mismatch,
-    /// A checksum is another.
     #[error("the body's {0} does not match the value provided")]
     ChecksumMismatch(&'static str),
-    /// The signed SHA-256 of the payload, or a chunk's signature, is another.
     #[error("the payload does not match its signature")]
     SignatureMismatch,
-    /// Anything else that is wrong with how it was sent.
     #[error("malformed body: {0}")]
     Malformed(String),
-    /// No byte for too long.
     #[error("timed out waiting for data")]
     TimedOut,
-    /// No memory to receive it in became free in time.
     #[error("timed out waiting for memory to receive the body")]
     NoMemory,
 }
 
-/// What to make of the bytes.
+/// What a PUT stores its data as.
 #[derive(Debug, Clone)]
 pub enum Destination {
-    /// An object.
+    /// A whole object.
     Object {
-        /// Its key.
         key: ObjectKey,
-        /// What it carries, with its attributes among it ([`crate::attributes`]).
+        /// The object's headers, which include its attributes ([`crate::ops::attributes`]).
         headers: Headers,
-        /// What must hold of the object there.
+        /// Condition on the existing object.
         precondition: Precondition,
     },
     /// A part of an upload.
     Part {
-        /// Its key.
         key: ObjectKey,
-        /// The upload.
         upload: UploadId,
         /// 1 to 10,000.
         number: u32,
@@ -279,40 +259,36 @@ impl Destination {
     }
 }
 
-/// Durable and visible.
+/// Result of a PUT, which is now durable and visible.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Stored {
-    /// The version.
     pub version: CommandId,
-    /// What clients call it, where versions have ids.
+    /// The S3 version id, in a versioned bucket.
     pub version_id: Option<VersionId>,
-    /// As in [`Summary`].
     pub summary: Summary,
-    /// Milliseconds since 1970.
+    /// Milliseconds since the Unix epoch.
     pub modified_ms: u64,
-    /// What carried its shards.
+    /// Transports used for the shards.
     pub transports: Transports,
 }
 
-/// What part of an object is wanted.
+/// The requested part of an object.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum ReadRange {
-    /// Only what is known about it (HEAD).
+    /// Metadata only (HEAD).
     Head,
-    /// All bytes.
     #[default]
     All,
-    /// From the first to before the second.
+    /// From a start offset to an optional exclusive end.
     From(u64, Option<u64>),
-    /// The last so many.
+    /// A suffix of this many bytes.
     Last(u64),
     /// One part of a multipart object (`partNumber`).
     Part(u32),
 }
 
 impl ReadRange {
-    /// The bytes that are wanted of an object of this size, first and past the last; `None` when there are none such. Where a part lies
-    /// is not known here: it counts as all.
+    /// Returns the half-open byte range within an object of this size, or `None` if it is unsatisfiable. Part boundaries are not known here, so a part resolves to the whole object.
     pub fn resolve(self, size: u64) -> Option<(u64, u64)> {
         match self {
             Self::Head | Self::All | Self::Part(_) => Some((0, size)),
@@ -327,20 +303,17 @@ impl ReadRange {
 
 /// An object being read.
 pub struct OpenObject<B = Box<dyn Sink>> {
-    /// What is known about it.
     pub manifest: Arc<Manifest>,
-    /// What belongs to it beside that.
     pub attributes: Attributes,
-    /// What clients call it, where versions have ids.
+    /// The S3 version id, in a versioned bucket.
     pub version_id: Option<VersionId>,
     /// Number of parts, for a multipart object.
     pub parts: Option<u32>,
-    /// The range that `body` yields, first and past the last.
+    /// The half-open byte range that `body` yields.
     pub range: (u64, u64),
-    /// What carries the shards that will be asked first, as it is known when the object is opened. A reading that has to go to other
-    /// nodes may use others as well.
+    /// Transports of the shards that will be fetched first, as known when the object was opened. Fetches from other nodes may use others.
     pub transports: Transports,
-    /// Yields verified bytes in order, or breaks off: never a wrong one.
+    /// Yields verified bytes in order, or fails; never incorrect data.
     pub body: B,
 }
 
@@ -352,58 +325,53 @@ impl<B: Sink + 'static> OpenObject<B> {
     }
 }
 
-/// The bytes of an object on their way out.
+/// The body of an outgoing object.
 #[async_trait::async_trait]
 pub trait Sink: Send {
-    /// Gives the key of an object that is encrypted, before its first bytes are asked for.
+    /// Supplies the key of an encrypted object. Must be called before the first read.
     fn unlock(&mut self, _: DataKey) {}
-    /// The next bytes; `None` at the end.
+    /// Returns the next chunk, or `None` at the end.
     async fn next(&mut self) -> Option<Result<Bytes, ReadError>>;
 }
 
-/// Why a write failed. Nothing is visible, unless it says that the outcome is unknown.
+/// Error of a write. Nothing became visible, unless the outcome is unknown.
 #[derive(Debug, Clone, Error)]
 pub enum WriteError {
-    /// May not.
     #[error(transparent)]
     Access(#[from] AccessError),
-    /// The client's fault.
     #[error(transparent)]
     Source(#[from] SourceError),
-    /// The precondition does not hold.
     #[error("precondition failed")]
     PreconditionFailed,
-    /// `If-Match` on what is not there.
+    /// `If-Match` on a key that does not exist.
     #[error("no such key")]
     NoSuchKey,
-    /// No such upload.
     #[error("no such upload")]
     NoSuchUpload,
-    /// What it would replace is locked.
+    /// The version to be replaced is locked.
     #[error("the version is locked")]
     Locked,
-    /// The bucket's default encryption is not the one any more by which it was stored, or its key is refused by now.
+    /// The bucket's default encryption changed during the upload, or its key became unusable.
     #[error("the bucket's default encryption or its key changed during the upload")]
     EncryptionChanged,
-    /// It has what older processes of the cluster do not know.
+    /// The object uses a feature that older processes of the cluster do not support.
     #[error("{0}")]
     LevelTooLow(String),
-    /// Larger than one PUT may be.
     #[error("the object exceeds the maximum size of a single PUT")]
     TooLarge,
-    /// All 14 shards cannot be made durable now.
+    /// Not all 14 shards can be made durable at the moment.
     #[error("not enough disks are responding to store all 14 shards: {0}")]
     Unavailable(String),
-    /// Too many disks are full: which ones.
+    /// Too many disks are full. The text names them.
     #[error("{0}")]
     Full(String),
     /// Too many requests wait for memory.
     #[error("overloaded, try again")]
     Overloaded,
-    /// Metadata cannot be reached; nothing was committed.
+    /// The metadata service is unreachable; nothing was committed.
     #[error("metadata service unavailable: {0}")]
     Metadata(String),
-    /// The commit was sent and no answer came: wholly there or wholly absent.
+    /// The commit was sent but got no reply; the object is either complete or absent.
     #[error("the outcome is unknown: timed out waiting for the metadata service")]
     OutcomeUnknown,
 }
@@ -411,32 +379,24 @@ pub enum WriteError {
 /// Why a read failed.
 #[derive(Debug, Clone, Error)]
 pub enum ReadError {
-    /// May not.
     #[error(transparent)]
     Access(#[from] AccessError),
-    /// No such object.
     #[error("no such key")]
     NoSuchKey,
-    /// No such version.
     #[error("no such version")]
     NoSuchVersion,
-    /// A delete marker has no bytes.
+    /// The version is a delete marker, which has no data.
     #[error("the version is a delete marker")]
     Marker {
-        /// Which.
         id: VersionId,
-        /// When the object was deleted, milliseconds since 1970.
+        /// Time of the deletion, in milliseconds since the Unix epoch.
         modified_ms: u64,
-        /// Whether it was asked for by its id.
+        /// Whether the request named the marker by its version id.
         has_version_id: bool,
     },
     /// The range begins past the end.
     #[error("the range is not satisfiable: the object has {size} bytes")]
-    Range {
-        /// Its size.
-        size: u64,
-    },
-    /// No such part.
+    Range { size: u64 },
     #[error("no such part")]
     NoSuchPart,
     /// Fewer than 10 good shards can be read now.
@@ -445,10 +405,10 @@ pub enum ReadError {
     /// Too many requests wait for memory.
     #[error("overloaded, try again")]
     Overloaded,
-    /// Metadata cannot be reached.
+    /// The metadata service is unreachable.
     #[error("metadata service unavailable: {0}")]
     Metadata(String),
-    /// It is encrypted, and cannot be read: why. To try again does not help.
+    /// The object cannot be decrypted. Not retryable.
     #[error("the object cannot be decrypted: {0}")]
     Encrypted(&'static str),
 }

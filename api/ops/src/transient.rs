@@ -1,5 +1,4 @@
-//! Transient checksums: MD5, SHA-512 and the three kinds of XXHash, which newer S3 clients may choose. They are computed to be held against
-//! what the client gave, and not kept with the object: what is stored of an object has the kinds of [`super::checksum`].
+//! Transient checksums: MD5, SHA-512 and three XXHash variants, which newer S3 clients may choose. They are verified against the client's value, but not stored; stored checksums use the algorithms of [`super::checksum`].
 
 use crate::transfer::SourceError;
 use aws_lc_rs::digest::{Context, SHA512};
@@ -7,26 +6,22 @@ use tenfour_erasure::Md5;
 use xxhash_rust::xxh3::Xxh3;
 use xxhash_rust::xxh64::Xxh64;
 
-/// A kind of checksum that is verified and not kept.
+/// A checksum algorithm that is verified but not stored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TransientKind {
-    /// MD5
     Md5,
-    /// SHA-512
     Sha512,
-    /// XXH64
     Xxhash64,
-    /// XXH3 of 64 bits
+    /// 64-bit XXH3.
     Xxhash3,
-    /// XXH3 of 128 bits
+    /// 128-bit XXH3.
     Xxhash128,
 }
 
 impl TransientKind {
-    /// All of them.
     pub const ALL: [Self; 5] = [Self::Md5, Self::Sha512, Self::Xxhash64, Self::Xxhash3, Self::Xxhash128];
 
-    /// The name that headers use: `x-amz-checksum-` and this.
+    /// The suffix of the `x-amz-checksum-` header.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Md5 => "md5",
@@ -37,7 +32,7 @@ impl TransientKind {
         }
     }
 
-    /// The length of a value, bytes.
+    /// Length of a checksum in bytes.
     pub const fn bytes(self) -> usize {
         match self {
             Self::Md5 | Self::Xxhash128 => 16,
@@ -46,22 +41,21 @@ impl TransientKind {
         }
     }
 
-    /// The kind of a name, in any case.
+    /// Parses an algorithm name, ignoring case.
     pub fn parse(text: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|kind| kind.name().eq_ignore_ascii_case(text))
     }
 }
 
-/// What a client says of its bytes in such a kind.
+/// A checksum declared by the client.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TransientChecksum {
-    /// The kind.
     pub kind: TransientKind,
-    /// The value; `None` when it comes behind the bytes.
+    /// `None` if the value arrives in a trailer.
     pub value: Option<Vec<u8>>,
 }
 
-/// Bytes on their way, to be held against what the client says of them.
+/// Hashes a body incrementally, to verify it against the client's checksum.
 pub struct TransientCheck {
     expected: TransientChecksum,
     state: State,
@@ -75,7 +69,6 @@ enum State {
 }
 
 impl TransientCheck {
-    /// Of no bytes yet.
     pub fn new(expected: TransientChecksum) -> Self {
         let state = match expected.kind {
             TransientKind::Md5 => State::Md5(Md5::new()),
@@ -86,7 +79,6 @@ impl TransientCheck {
         Self { expected, state }
     }
 
-    /// The next bytes.
     pub fn update(&mut self, bytes: &[u8]) {
         match &mut self.state {
             State::Md5(digest) => digest.update(bytes),
@@ -96,7 +88,7 @@ impl TransientCheck {
         }
     }
 
-    /// Compares, after the last byte. `trailing` reads the value that came behind the bytes, where it was announced there.
+    /// Verifies the checksum after the last byte. `trailing` reads the expected value if it was announced as a trailer.
     pub fn finish(
         self,
         trailing: impl FnOnce(TransientKind) -> Result<Vec<u8>, SourceError>,
@@ -120,7 +112,7 @@ impl TransientCheck {
 mod tests {
     use super::*;
 
-    /// Of `123456789`, computed with `awscrt.checksums` and Python's hashlib: what boto3 sends.
+    /// Checksums of `123456789`, computed with `awscrt.checksums` and Python's hashlib, as boto3 does.
     const TEST_VECTORS: [(TransientKind, &str); 5] = [
         (TransientKind::Md5, "25f9e794323b453885f5181f1b624d0b"),
         (

@@ -1,13 +1,13 @@
-//! Which transports took part in a request: told to the client in a header, to the operator in a log field and in counters.
+//! Tracks the transports that a request used, for a response header, a log field and counters.
 
 use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};
 use tenfour_rdma::Provider;
 
-/// All there are, in the order in which they are named.
+/// All providers, in display order.
 pub const PROVIDERS: [Provider; 3] = [Provider::Verbs, Provider::Shm, Provider::Tcp];
 
-/// The bytes were in the gateway's cache: no shard was moved.
+/// Flag for data served from the gateway's cache, without any shard transfer.
 const CACHED: u8 = 1 << 7;
 
 /// A set of transports between the gateway and the nodes.
@@ -15,22 +15,20 @@ const CACHED: u8 = 1 << 7;
 pub struct Transports(u8);
 
 impl Transports {
-    /// None: the bytes were in the gateway's cache.
+    /// The set for data served from the gateway's cache.
     pub fn cached() -> Self {
         Self(CACHED)
     }
 
-    /// One more.
     pub fn insert(&mut self, provider: Provider) {
         self.0 |= 1 << index_of(provider);
     }
 
-    /// Those of both.
     pub fn extend(&mut self, other: Self) {
         self.0 |= other.0;
     }
 
-    /// Whether there is nothing to tell: no bytes.
+    /// Whether no data was transferred.
     pub fn is_empty(self) -> bool {
         self.0 == 0
     }
@@ -44,7 +42,7 @@ impl FromIterator<Provider> for Transports {
     }
 }
 
-/// `shm`, `verbs,tcp`, or `cache`.
+/// Formats as, for example, `shm`, `verbs,tcp` or `cache`.
 impl fmt::Display for Transports {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         let present = PROVIDERS.iter().filter(|provider| self.0 & 1 << index_of(**provider) != 0);
@@ -54,25 +52,22 @@ impl fmt::Display for Transports {
     }
 }
 
-/// What one transport has carried.
+/// Traffic counters of one transport.
 #[derive(Debug, Default)]
 pub struct Traffic {
     /// Shards written to nodes, hedged ones included.
     pub stored_shards: AtomicU64,
-    /// Their bytes, headers included.
+    /// Bytes written, including headers.
     pub stored_bytes: AtomicU64,
-    /// Shards, or blocks of them, asked of nodes.
+    /// Shards or block ranges requested from nodes.
     pub fetched_shards: AtomicU64,
-    /// Their bytes.
     pub fetched_bytes: AtomicU64,
 }
 
-/// What each transport has carried.
 #[derive(Debug, Default)]
 pub struct TrafficByTransport([Traffic; PROVIDERS.len()]);
 
 impl TrafficByTransport {
-    /// Of one.
     pub fn get(&self, provider: Provider) -> &Traffic {
         let [verbs, shm, tcp] = &self.0;
         match provider {

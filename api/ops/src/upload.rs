@@ -1,4 +1,4 @@
-//! Multipart uploads: begin, list, complete, abort. Parts themselves are stored by the PUT pipeline.
+//! Multipart uploads: create, list parts, complete and abort. The PUT pipeline stores the parts.
 
 use crate::checksum::{from_parts, multipart_etag, name};
 use crate::encryption::request_headers::KEY_ID;
@@ -20,12 +20,12 @@ use tenfour_types::{
     PartRef, UploadId, VersionId,
 };
 
-/// What an upload keeps when its creator named no checksum: CRC-64/NVME of the whole object.
+/// The checksum of an upload that specifies none: full-object CRC-64/NVME.
 pub const DEFAULT_CHECKSUM: (ChecksumKind, bool) = (ChecksumKind::Crc64Nvme, true);
-/// Parts asked for at once.
+/// Number of parts fetched per query.
 const PARTS_PAGE_SIZE: u32 = 1000;
 
-/// Begins an upload.
+/// Creates a multipart upload.
 pub async fn create(
     backend: &dyn Backend,
     access: &AccessRequest,
@@ -43,7 +43,7 @@ pub async fn create(
     let command = |bucket: &OpenBucket, id: CommandId| {
         *sent.lock() = Some(id);
         let mut headers = headers.clone();
-        // The object belongs to who begins it, whoever completes it.
+        // The object is owned by the upload's initiator, regardless of who completes it.
         let foreign_initiator = initiator.as_deref().filter(|initiator| *initiator != bucket.owner);
         attributes::put_owner(&mut headers, bucket.writer.as_deref().or(foreign_initiator));
         IndexCommand::CreateUpload { bucket: bucket.id, key: key.clone(), headers, checksum, created_ms }
@@ -57,7 +57,7 @@ pub async fn create(
     id.map(UploadId).ok_or_else(|| OpError::unexpected("CreateUpload"))
 }
 
-/// One page of an upload's parts.
+/// Returns one page of an upload's parts.
 pub async fn parts(
     backend: &dyn Backend,
     authoriser: &dyn Authorise,
@@ -74,7 +74,7 @@ pub async fn parts(
     }
 }
 
-/// The same request for an upload, knowing who initiated it and how it is encrypted: who begins it says so, and policies that want it ask about its parts too.
+/// Adds the upload's initiator and encryption settings to `access`. Encryption is specified only at creation, but policies that require it apply to the parts too.
 pub async fn with_upload_context(
     backend: &dyn Backend,
     access: AccessRequest,
@@ -95,12 +95,12 @@ pub async fn with_upload_context(
     access.with_condition_keys(condition_keys::from_headers(header)).initiated_by(initiator(&headers))
 }
 
-/// The canonical id of whoever initiated an upload with these headers. `None` stands for the bucket's owner.
+/// Returns the canonical id of the initiator recorded in an upload's headers. `None` means the bucket's owner.
 pub fn initiator(headers: &Headers) -> Option<String> {
     attributes::split(headers.clone()).1.owner().map(str::to_owned)
 }
 
-/// The kind of checksum that a part must have, so that the whole can have one.
+/// Returns the checksum algorithm that a part must use, so that the object's checksum can be derived from its parts.
 pub fn part_checksum_kind(view: &UploadView, chosen: Option<ChecksumKind>) -> Result<ChecksumKind, OpError> {
     match (view.checksum, chosen) {
         (Some((kind, _)), Some(chosen)) if chosen != kind => {
@@ -113,7 +113,7 @@ pub fn part_checksum_kind(view: &UploadView, chosen: Option<ChecksumKind>) -> Re
     }
 }
 
-/// Lets an upload and its parts go.
+/// Aborts an upload, and frees its parts.
 pub async fn abort(
     backend: &dyn Backend,
     access: &AccessRequest,
@@ -128,46 +128,44 @@ pub async fn abort(
     backend.commit(access, key, &command).await.map(drop)
 }
 
-/// A part as the client names it in Complete.
+/// A part as listed in CompleteMultipartUpload.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ListedPart {
     /// 1 to 10,000.
     pub number: u32,
-    /// Its ETag; `None` when no part could have it.
+    /// `None` if the client's ETag is malformed, and so matches no part.
     pub etag: Option<ETag>,
-    /// Its checksums, where the client gives them.
+    /// The checksums that the client supplied, if any.
     pub checksums: Vec<Checksum>,
 }
 
-/// What the client says of the whole.
+/// The parameters of CompleteMultipartUpload.
 #[derive(Debug, Clone, Default)]
 pub struct Completion {
     /// The parts, in ascending order.
     pub parts: Vec<ListedPart>,
-    /// What must hold of the object that is there.
+    /// Condition on the existing object.
     pub precondition: Precondition,
-    /// The checksum of the whole.
+    /// Expected checksum of the whole object.
     pub checksum: Option<Checksum>,
-    /// Whether that is one of all bytes.
+    /// Whether the checksum is full-object rather than composite.
     pub full_object: Option<bool>,
-    /// The size of the whole.
+    /// Expected size of the whole object.
     pub size: Option<u64>,
 }
 
-/// The object that an upload became.
+/// The result of a completed upload.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Completed {
-    /// Its ETag.
     pub etag: ETag,
-    /// Its checksum; `None` when it had been completed before.
+    /// `None` if the upload had already been completed.
     pub checksum: Option<Checksum>,
-    /// What clients call the version, where versions have ids.
+    /// Set if the bucket is versioned.
     pub version_id: Option<VersionId>,
-    /// How it is encrypted.
     pub encryption: Option<Box<Encryption>>,
 }
 
-/// Makes the parts the object, which leaves the upload as it is where its key is refused. Completing again what was completed succeeds.
+/// Completes an upload. If its encryption key is rejected, the upload is left unchanged. Repeating a completion succeeds.
 pub async fn wait_for_move(
     backend: &dyn Backend,
     access: &AccessRequest,
@@ -184,14 +182,14 @@ pub async fn wait_for_move(
             backend.admit_completion(access, key).await?;
             manifest
         }
-        // Completed before, perhaps: the state machine knows, and answers as it did then.
+        // The upload may already be complete; if so, the state machine returns the original result.
         Err(OpError::NoSuchUpload) => placeholder_manifest(upload, completion),
         Err(error) => return Err(error),
     };
     let (headers, attributes) = attributes::split(manifest.headers.clone());
     let write_encryption =
         WriteEncryption::for_completion(backend, access, attributes.encryption.as_deref()).await?;
-    // Of the bucket by which the command was authorised last.
+    // Taken from the bucket against which the command was last authorised.
     let has_versions = AtomicBool::new(false);
     let command = |bucket: &OpenBucket, version: CommandId| {
         has_versions.store(bucket.has_versions(), Ordering::Relaxed);
@@ -245,7 +243,7 @@ async fn all_parts(
     }
 }
 
-/// The manifest of the whole, when all that the client says of it is so.
+/// Validates the client's part list, size and checksum, and builds the object's manifest.
 fn assemble(
     view: &UploadView,
     stored: &BTreeMap<u32, Part>,
@@ -291,7 +289,7 @@ fn part_matches(listed: &ListedPart, part: &Part) -> bool {
     listed.etag == Some(part.etag) && listed.checksums.iter().all(known)
 }
 
-/// The checksum of the whole, compared with the one that the client gives.
+/// Derives the object's checksum from its parts, and verifies it against the client's.
 fn checksum(
     view: &UploadView,
     parts: &[&Part],
@@ -316,7 +314,7 @@ fn checksum(
     }
 }
 
-/// Stands for an upload that is not there (any more): no state machine makes this an object.
+/// A manifest for an upload that does not exist, or no longer does. The state machine never stores it.
 fn placeholder_manifest(upload: UploadId, completion: &Completion) -> Manifest {
     let parts = completion.parts.iter();
     Manifest {

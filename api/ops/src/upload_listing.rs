@@ -1,4 +1,4 @@
-//! Uploads in progress, over all index groups, in the order of keys and ids.
+//! ListMultipartUploads: merges the uploads of all index groups, ordered by key and upload id.
 
 use crate::requester::AccessRequest;
 use crate::transfer::OpenBucket;
@@ -9,27 +9,25 @@ use tenfour_metadata_client::api::{IndexQuery, IndexResponse, UploadView};
 use tenfour_types::UploadId;
 use tenfour_types::limits::LIST_KEYS_MAX;
 
-/// Which uploads are asked for.
+/// The parameters of ListMultipartUploads.
 #[derive(Debug, Clone, Default)]
 pub struct UploadsRequest {
-    /// Keys that begin with this.
     pub prefix: String,
-    /// Rolled up at this.
     pub delimiter: Option<String>,
-    /// After this key, and of this key after this upload (all of its uploads, when `None`).
+    /// The key marker and upload id marker. Without an upload id, all uploads of that key are skipped.
     pub after: Option<(String, Option<UploadId>)>,
-    /// At most; cut to 1,000.
+    /// Maximum number of entries; capped at 1,000.
     pub limit: u32,
 }
 
-/// Uploads in progress.
+/// One page of uploads in progress.
 #[derive(Debug, Clone, Default)]
 pub struct Uploads {
-    /// By key and id.
+    /// Ordered by key and upload id.
     pub uploads: Vec<UploadView>,
-    /// What several keys have in common up to the delimiter.
+    /// Common prefixes.
     pub prefixes: BTreeSet<String>,
-    /// Where the next page begins, when there is one.
+    /// The markers for the next page, if there is one.
     pub next: Option<(String, Option<UploadId>)>,
 }
 
@@ -41,7 +39,7 @@ pub async fn list(
 ) -> Result<Uploads, OpError> {
     let limit = page.limit.min(LIST_KEYS_MAX as u32) as usize;
     let mut found = Uploads::default();
-    // A marker below a prefix that is rolled up is one past that prefix: it was told on an earlier page.
+    // If the marker is under a common prefix, skip that prefix: an earlier page returned it.
     let previous_prefix = page.after.as_ref().and_then(|(key, _)| common_prefix(key, page));
     let mut after = previous_prefix.as_deref().map(skip_prefix).or_else(|| page.after.clone());
     let mut last = page.after.clone();
@@ -80,7 +78,7 @@ pub async fn list(
     }
 }
 
-/// Past every key of the prefix that is likely; what is left of it is skipped one by one.
+/// Returns a marker past almost all keys with this prefix; any others are skipped individually.
 fn skip_prefix(prefix: &str) -> (String, Option<UploadId>) {
     (format!("{prefix}\u{10ffff}"), None)
 }
@@ -91,7 +89,7 @@ fn common_prefix(key: &str, page: &UploadsRequest) -> Option<String> {
     key.get(..page.prefix.len() + at + delimiter.len()).map(str::to_owned)
 }
 
-/// The next uploads of all groups, merged, at most 1,000, all of them in order.
+/// Returns up to 1,000 uploads after `after`, merged from all groups in order.
 async fn batch(
     backend: &dyn Backend,
     access: &AccessRequest,
@@ -111,7 +109,7 @@ async fn batch(
             _ => return Err(OpError::unexpected("Uploads")),
         }
     }
-    // Half of the uploads of one that was split meanwhile would be missing.
+    // If a group was split meanwhile, half of its uploads could be missing.
     if backend.index_groups() != groups {
         return Err(MetadataError::GroupSplit.into());
     }

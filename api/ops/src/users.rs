@@ -1,6 +1,6 @@
-//! Users as they are now, for those whom the cached version does not know.
+//! Refreshes the cached users when a request names an unknown one.
 //!
-//! Anybody can ask for unknown users, so that such questions to the metadata service are gathered.
+//! Anyone can send unknown access keys, so these queries to the metadata service are coalesced and rate-limited.
 
 use crate::{Backend, OpError};
 use std::sync::Arc;
@@ -9,16 +9,15 @@ use tenfour_metadata_client::api::Config;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
-/// Shortest time between two questions for unknown access keys.
+/// Minimum interval between refreshes caused by unknown access keys.
 const MIN_REFRESH_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Asks for the newest users, at most so often, and once for all who wait.
+/// Refreshes the configuration at a limited rate, sharing one query among all waiters.
 pub struct ConfigRefresher {
     backend: Arc<dyn Backend>,
     last: Mutex<Option<RefreshAttempt>>,
 }
 
-/// A question that was asked.
 struct RefreshAttempt {
     started: Instant,
     /// When it failed, and why.
@@ -26,13 +25,11 @@ struct RefreshAttempt {
 }
 
 impl ConfigRefresher {
-    /// Over a backend's users.
     pub fn new(backend: Arc<dyn Backend>) -> Self {
         Self { backend, last: Mutex::new(None) }
     }
 
-    /// Users as they were at some moment after this was called. Whoever waited while a question failed has its error, and asks no other one:
-    /// each may take long.
+    /// Returns a configuration that was current at some point after this call started. Callers that waited on a failed query share its error instead of retrying, since each query may take long.
     pub async fn refreshed(&self) -> Result<Arc<Config>, OpError> {
         let called = Instant::now();
         let mut last = self.last.lock().await;

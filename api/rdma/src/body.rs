@@ -1,11 +1,8 @@
-//! The bytes of a PUT or a part on their way in: from a slot, from chunks that the client writes (push), or by READs from its
-//! memory (pull).
+//! Receives the body of a PUT or part: from a slot, from chunks that the client writes (push), or by READs from its memory (pull).
 //!
-//! Every way ends in memory of ours that the client cannot change any more: a grant is sealed before its bytes are looked at, and a
-//! READ copies. From there they are copied once into the pipeline's buffer, and hashed in it.
+//! In every mode the data ends up in gateway memory that the client can no longer change: a grant is sealed before its data is used, and a READ makes a copy. From there it is copied once into the pipeline's buffer, and hashed there.
 //!
-//! Invariant: `finish` succeeds only when exactly the announced bytes came, their BLAKE3 is that of the authenticated message, and
-//! every digest and checksum that the client gave is right.
+//! Invariant: `finish` succeeds only if exactly the announced number of bytes arrived, their BLAKE3 matches the authenticated message, and every digest and checksum from the client is correct.
 
 use crate::context::{RequestState, SessionContext};
 use crate::follow_up::FollowUp;
@@ -24,15 +21,15 @@ use tenfour_types::{Checksum, ChecksumKind, Scaled};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-/// Waiting that a client is granted before its rate is looked at.
+/// Waiting time allowed to a client before its transfer rate is checked.
 const PACE_WINDOW: Duration = Duration::from_secs(10);
-/// When a PUT was refused, what moves its bytes has so long to end, so that the client's connection survives.
+/// Time that a rejected PUT's transfers have to finish, so that the client's connection survives.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A chunk that a client was granted ends by itself after so long: beyond every silence that it is allowed.
+/// Lifetime of a chunk's grant; longer than any idle time that a client is allowed.
 const GRANT_TTL: Duration = Duration::from_secs(600);
 
-/// What the client says of its bytes.
+/// The digests and checksum that the client declared.
 pub(super) struct Expected {
     digest: [u8; 32],
     md5: Option<[u8; 16]>,
@@ -41,7 +38,7 @@ pub(super) struct Expected {
 }
 
 impl Expected {
-    /// Of a request; `kind` is kept when the client gives no checksum.
+    /// `kind` is the checksum algorithm to store if the client gives no checksum.
     pub(super) fn from_content(content: &Content, kind: ChecksumKind) -> Result<Self, Rejection> {
         let checksum = content.checksum.clone();
         if let Some(declared) = &checksum
@@ -55,7 +52,7 @@ impl Expected {
     }
 }
 
-/// The bytes of one PUT.
+/// The body of one PUT.
 pub(super) struct Body<'a> {
     context: &'a SessionContext,
     size: u64,
@@ -68,7 +65,7 @@ pub(super) struct Body<'a> {
 }
 
 enum Transfer<'a> {
-    /// In the slot; the range is what is left.
+    /// The slot's buffer, and the unread range in it.
     Inline(&'a Buffer, Range<usize>),
     Push(Push<'a>),
     Pull(Pull),
@@ -77,7 +74,7 @@ enum Transfer<'a> {
 struct Push<'a> {
     id: u32,
     follow_ups: &'a mut mpsc::Receiver<FollowUp>,
-    /// Granted and not said to be written, oldest first.
+    /// Granted chunks that the client has not yet reported as written, oldest first.
     open: VecDeque<(u32, Grant<Open>, Permit)>,
     next_chunk: u32,
     granted: u64,
@@ -90,7 +87,7 @@ struct Pull {
     current: Option<ReceivedChunk>,
 }
 
-/// Bytes that are ours.
+/// A chunk that the client can no longer modify.
 pub(super) struct ReceivedChunk {
     pub(super) buffer: Buffer,
     pub(super) permit: Permit,
@@ -98,7 +95,7 @@ pub(super) struct ReceivedChunk {
 }
 
 impl<'a> Body<'a> {
-    /// Opens it. Nothing is granted or read before the first byte is asked for.
+    /// Nothing is granted or read until the first call to `read`.
     pub(super) fn open(
         context: &'a SessionContext,
         content: Content,
@@ -148,9 +145,7 @@ impl<'a> Body<'a> {
         })
     }
 
-    /// After a refusal: waits a moment until the client has written what it may write, since revoking a grant under a WRITE would
-    /// cost it the connection and all its other requests; and until no READ is on its way, since the client, when it hears of the refusal,
-    /// does that to us.
+    /// After a rejection, briefly waits for outstanding WRITEs and READs. Revoking a grant during a WRITE would break the connection and all its other requests, and the client revokes its own grants as soon as it receives the rejection.
     pub(super) async fn drain(&mut self) {
         let draining = async {
             match &mut self.transfer {
@@ -166,7 +161,7 @@ impl<'a> Body<'a> {
 }
 
 impl Push<'_> {
-    /// Grants as much as there is memory for; waits for some only when the client has none.
+    /// Grants as many chunks as memory allows. Waits for memory only if the client has no open chunk.
     async fn grant(&mut self, context: &SessionContext, size: u64) -> Result<(), SourceError> {
         while self.open.len() < CHUNKS_OPEN_MAX && self.granted < size {
             let bytes = usize::try_from(size - self.granted).unwrap_or(usize::MAX).min(CHUNK_BYTES);
@@ -175,7 +170,7 @@ impl Push<'_> {
             else {
                 return Ok(());
             };
-            // A client that says to have written and has not must not learn, by guessing at digests, what was here before.
+            // Zero the buffer, so that a client that skips the write cannot learn its previous contents by guessing digests.
             buffer.fill(0);
             let truncated = |_| SourceError::Truncated;
             let grant = context.outgoing.connection.grant_write(buffer, 0..bytes, GRANT_TTL.scaled());
@@ -219,7 +214,7 @@ impl Push<'_> {
 }
 
 impl Pull {
-    /// Begins as many READs as there is memory for; waits for some only when none is on its way.
+    /// Posts as many READs as memory allows. Waits for memory only if none is in flight.
     async fn post_reads(&mut self, context: &SessionContext) -> Result<(), SourceError> {
         while self.reads.len() < CHUNKS_OPEN_MAX
             && let Some(range) = self.ranges.front_mut()
@@ -249,7 +244,7 @@ impl Pull {
     ) -> Result<ReceivedChunk, SourceError> {
         self.post_reads(context).await?;
         let (read, ..) = self.reads.front_mut().ok_or(SourceError::Truncated)?;
-        // Not taken out before: who stores may give up meanwhile.
+        // Leave the READ queued until it completes, since this future may be dropped meanwhile.
         let read = pace.wait(read).await.ok_or(SourceError::TimedOut)?;
         let (_, bytes, permit) = self.reads.pop_front().ok_or(SourceError::Truncated)?;
         let buffer = read.map_err(|_| SourceError::Truncated)?;
@@ -274,7 +269,7 @@ async fn lease_chunk(
     }
 }
 
-/// Copies what fits of what is left; says how much.
+/// Copies as much of `remaining` as fits, and returns the byte count.
 fn copy(from: &[u8], remaining: &mut Range<usize>, into: &mut [u8]) -> usize {
     let bytes = remaining.len().min(into.len());
     let source = from.get(remaining.start..remaining.start + bytes).unwrap_or_default();
@@ -285,7 +280,7 @@ fn copy(from: &[u8], remaining: &mut Range<usize>, into: &mut [u8]) -> usize {
     source.len()
 }
 
-/// The same of a piece, which is let go with its last byte.
+/// Like `copy`, for a chunk, which is released after its last byte.
 pub(super) fn copy_chunk(current: &mut Option<ReceivedChunk>, into: &mut [u8]) -> usize {
     let Some(chunk) = current else { return 0 };
     let bytes = copy(&chunk.buffer, &mut chunk.remaining, into);

@@ -1,5 +1,4 @@
-//! Buckets: create, list, remove. They come with the operations for objects, and a word behind the bucket's name
-//! (`tenfour_types::native::buckets`).
+//! Bucket operations over RDMA: create, list and delete. They reuse the object operations, with a suffix on the bucket name (`tenfour_types::native::buckets`).
 
 use crate::context::{RequestState, SessionContext};
 use crate::listing::{EntryStream, Listing, invalid_token};
@@ -12,11 +11,11 @@ use tenfour_ops::{acls, buckets};
 use tenfour_types::native::{Entry, From, Operation, Response, VersionSelector};
 use tenfour_types::{BucketName, ETag, Headers};
 
-/// Buckets have none.
+/// Placeholder, since buckets have no ETag.
 const NO_ETAG: ETag = ETag { md5: [0; 16], parts: None };
 
 impl SessionContext {
-    /// Answers a request of a bucket itself; of all, when the name is empty.
+    /// Handles a request for a bucket itself, or for all buckets if the name is empty.
     pub(super) async fn bucket(
         &self,
         (name, expected_owner): (&str, Option<&str>),
@@ -55,7 +54,7 @@ impl SessionContext {
         Ok(Response::Stored { etag: NO_ETAG, checksums: Vec::new() })
     }
 
-    /// In the order of their names, each as an object of no bytes that was modified when the bucket was created.
+    /// Lists buckets in name order, each as an empty object whose modification time is the bucket's creation time.
     async fn list_buckets(&self, listing: Listing, state: &mut RequestState) -> Result<Response, Rejection> {
         let after = match listing.from {
             From::Start => String::new(),
@@ -84,7 +83,6 @@ impl SessionContext {
     }
 }
 
-/// A bucket's name, and when it was created.
 fn name_and_creation_time(bucket: Bucket) -> (String, u64) {
     (bucket.name.to_string(), bucket.created_ms)
 }

@@ -1,7 +1,6 @@
-//! Messages of one session on their way out: numbered, sealed and posted in one order.
+//! Sends a session's messages, which are numbered, sealed and posted in the same order.
 //!
-//! Invariant: a number is used exactly when its message was posted. Posting waits for a place first and then happens in one step, so
-//! that a future that is dropped has either posted or used no number.
+//! Invariant: a sequence number is consumed exactly when its message is posted. Posting first waits for queue space and then happens in one step, so a dropped future has either posted its message or consumed no number.
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use tenfour_rdma::{Completion, Connection, Frozen, OperationError, Remote};
@@ -9,7 +8,7 @@ use tenfour_types::Wire as _;
 use tenfour_types::native::{BODY_BYTES_MAX, HEADER_BYTES, Sealer, ToClient};
 use tokio::sync::Mutex;
 
-/// The way to a client.
+/// The sending side of a client connection.
 pub(super) struct Outgoing {
     pub(super) connection: Connection,
     sealer: Mutex<Sealer>,
@@ -20,7 +19,7 @@ impl Outgoing {
         Self { connection, sealer: Mutex::new(Sealer::new(key)) }
     }
 
-    /// Posts a message. Its completion is not waited for: what becomes of it shows in the connection.
+    /// Posts a message without waiting for its completion; a failure surfaces as a connection error.
     pub(super) async fn send(&self, message: &ToClient) -> Result<(), OperationError> {
         let mut sealer = self.sealer.lock().await;
         let frame = frame(&sealer, message)?;
@@ -29,7 +28,7 @@ impl Outgoing {
         Ok(())
     }
 
-    /// Writes into a client's memory and then says so, in one step.
+    /// Posts a WRITE into the client's memory, followed by a message, in one step.
     pub(super) async fn write_then_send(
         &self,
         source: Frozen,

@@ -1,6 +1,6 @@
-//! What the requests of a session work with: what they have in common, and what came with each.
+//! The state that requests use: per server, per session and per request.
 //!
-//! Invariant: a request is answered once, by [`SessionContext::finish`]; from then on its id is free.
+//! Invariant: each request gets exactly one response, from [`SessionContext::finish`], which frees its id.
 
 use crate::channel::Outgoing;
 use crate::follow_up::{FollowUp, FollowUpSender};
@@ -25,7 +25,7 @@ use tenfour_rdma::{Buffer, Frozen, Remote};
 use tenfour_types::native::{self, Operation, Request, Response, ToClient, VersionSelector};
 use tokio::sync::{Semaphore, mpsc};
 
-/// What all sessions of a door have in common.
+/// State shared by all sessions of a server.
 pub(super) struct GroupNetwork {
     pub(super) backend: Arc<dyn Backend>,
     pub(super) key_usage: KeyUsageRecorder,
@@ -36,49 +36,48 @@ pub(super) struct GroupNetwork {
     pub(super) requests: Arc<RequestCounters>,
 }
 
-/// What the tasks of a session have in common.
+/// State shared by the tasks of one session.
 pub(super) struct SessionContext {
     pub(super) shared: Arc<GroupNetwork>,
     pub(super) requester: Requester,
     pub(super) outgoing: Outgoing,
     pub(super) allocator: ClientAllocator,
-    /// Lists of parts that are incomplete.
+    /// Limits the number of partly received part lists.
     pub(super) part_lists: Semaphore,
     pub(super) slots: Slots,
-    /// Requests that are not answered, and what may follow them.
+    /// Requests in flight by id, with the queues for their follow-up messages.
     pub(super) running: Mutex<HashMap<u32, Option<FollowUpSender>>>,
     pub(super) user_connection: UserConnection,
 }
 
-/// A request that came in a slot.
+/// A request that arrived in a slot.
 pub(super) struct SlotRequest {
     pub(super) index: u16,
     pub(super) buffer: Buffer,
-    /// The bytes of a PUT in it.
+    /// The range of the PUT's data in `buffer`.
     pub(super) content: std::ops::Range<usize>,
 }
 
-/// What comes with a request.
+/// Per-request state.
 pub(super) struct RequestState {
     pub(super) id: u32,
     pub(super) slot: Option<SlotRequest>,
     pub(super) follow_ups: Option<mpsc::Receiver<FollowUp>>,
-    /// The client's own, for the object (SSE-C).
+    /// The SSE-C key for the object.
     pub(super) customer_key: Option<CustomerKey>,
-    /// What carried its shards.
+    /// The transports that carried the request's shards.
     pub(super) transports: Transports,
-    /// When it came.
     pub(super) started: Instant,
     pub(super) audit: AuditInfo,
     pub(super) metrics: Option<RequestMetricsRecorder>,
 }
 
-/// What is logged of a request, where requests are.
+/// Data for the request's audit record, if auditing is enabled.
 #[derive(Default)]
 pub(super) struct AuditInfo {
     method: &'static str,
     path: String,
-    /// Keeps what is decided.
+    /// Collects the authorisation decisions.
     pub(super) arrival: Option<RequestContext>,
     audit_unavailable: bool,
 }
@@ -98,11 +97,11 @@ impl RequestState {
     }
 }
 
-/// The last bytes of a GET, to be posted in one step with the answer.
+/// The last bytes of a GET, posted in one step with the response.
 pub(super) type FinalWrite = Option<(Frozen, Remote, Permit)>;
 
 impl SessionContext {
-    /// Notes who sent a request and what it is for, and refuses it while it could not be logged, where that is wished.
+    /// Starts a request's metrics and audit record. Rejects the request if the audit log is required but unavailable.
     pub(super) fn begin_audit(&self, state: &mut RequestState, request: &Request) -> Result<(), Rejection> {
         self.shared.key_usage.record(&self.requester, "s3");
         let config = self.shared.backend.config();
@@ -115,7 +114,7 @@ impl SessionContext {
         let key = if request.key.is_empty() { String::new() } else { format!("/{}", request.key) };
         let path = percent_encode(&format!("/{bucket}{key}"));
         let audit_unavailable = !self.shared.audit.accepts_requests();
-        // From where clients come is not known here.
+        // The client's address is not known here.
         let arrival = RequestContext::new(None, &self.request_id(state.id));
         state.audit =
             AuditInfo { method: method(&request.operation), path, arrival: Some(arrival), audit_unavailable };
@@ -129,7 +128,7 @@ impl SessionContext {
         format!("{:08X}{id:08X}", self.outgoing.connection.id())
     }
 
-    /// Answers a request, and grants its slot again.
+    /// Sends the response, and grants the request's slot again.
     pub(super) async fn finish(
         &self,
         state: RequestState,
@@ -147,7 +146,7 @@ impl SessionContext {
         self.running.lock().remove(&id);
         let sent = match last {
             Some((source, to, permit)) => match self.outgoing.write_then_send(source, to, &reply).await {
-                // The memory counts as the user's until the device has let go of it; a client's own pool sees to itself.
+                // Shared memory counts against the user's share until the device has released it; a private pool needs no such accounting.
                 Ok(completion) if permit.is_some() => completion.await,
                 Ok(_) => Ok(()),
                 Err(error) => Err(error),
@@ -162,7 +161,7 @@ impl SessionContext {
         }
     }
 
-    /// The native protocol has codes of errors, and no other status.
+    /// Writes the audit record. The native protocol has error codes, but no HTTP status.
     fn log(&self, RequestState { started, audit, .. }: &RequestState, result: &Result<Response, Rejection>) {
         let duration = started.elapsed();
         let duration_ms = u64::try_from(duration.as_millis()).unwrap_or_default();

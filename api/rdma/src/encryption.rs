@@ -1,6 +1,6 @@
-//! What requests over RDMA say of encryption at rest: SSE-S3 and SSE-KMS in headers, as over HTTP, and a client's key (SSE-C) beside the request.
+//! Server-side encryption for requests over RDMA: SSE-S3 and SSE-KMS in headers, as over HTTP, and the SSE-C key alongside the request.
 //!
-//! Invariant: a client's key is taken over an encrypted connection alone.
+//! Invariant: a customer key is accepted only over an encrypted connection.
 
 use crate::context::SessionContext;
 use tenfour_encryption::DataKey;
@@ -15,7 +15,7 @@ use tenfour_types::Headers;
 use tenfour_types::native::{self, Request};
 
 impl SessionContext {
-    /// The key that came with a request.
+    /// Validates the customer key that was sent with a request.
     pub(super) fn customer_key(
         &self,
         request: &Request,
@@ -37,7 +37,7 @@ impl SessionContext {
     }
 }
 
-/// The same request, for policies that ask about its key: with what its headers would say over HTTP.
+/// Adds the condition keys that the SSE-C headers would set over HTTP.
 pub(super) fn with_customer_key_conditions(
     access: AccessRequest,
     key: Option<&CustomerKey>,
@@ -50,7 +50,7 @@ pub(super) fn with_customer_key_conditions(
     }
 }
 
-/// How a new object is to be encrypted; what its headers say of that is taken out of them.
+/// Returns the encryption requested for a new object, and removes the encryption headers.
 pub(super) fn take_requested_encryption(
     headers: &mut Headers,
     key: Option<CustomerKey>,

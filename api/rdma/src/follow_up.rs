@@ -1,4 +1,4 @@
-//! What a client says about a request that runs: which chunks it has written, further parts, room for further entries of a listing.
+//! Follow-up messages from a client for a request in flight: written chunks, further parts, and credit for more listing entries.
 
 use tenfour_types::limits::PARTS_MAX;
 use tenfour_types::native::{
@@ -6,17 +6,16 @@ use tenfour_types::native::{
 };
 use tokio::sync::mpsc;
 
-/// What follows a request.
 pub(super) enum FollowUp {
     Written(u32),
     Parts(Vec<NamedPart>),
     Entries(u32),
 }
 
-/// Where what follows a request is queued.
+/// The queue for a request's follow-up messages, and the kind that it accepts.
 pub(super) type FollowUpSender = (FollowUpKind, mpsc::Sender<FollowUp>);
 
-/// What can follow a request, for as long as it runs.
+/// The kind of follow-up message that a request accepts.
 #[derive(Clone, Copy)]
 pub(super) enum FollowUpKind {
     Written,
@@ -44,7 +43,7 @@ impl FollowUpKind {
         }
     }
 
-    /// How many an honest client has on their way at once.
+    /// Maximum number that a conforming client has outstanding.
     pub(super) fn queued_max(self) -> usize {
         match self {
             Self::Written => CHUNKS_OPEN_MAX,

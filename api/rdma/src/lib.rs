@@ -36,44 +36,41 @@ use tenfour_ops::counters::RequestCounters;
 use tenfour_rdma::{ListenEndpoint, Tunables};
 use tenfour_types::WireEncryption;
 
-/// Registered memory for clients from outside, unless said otherwise, bytes: beside what the pipelines have.
+/// Default size of the registered memory for external clients, in bytes, in addition to the pipelines' pool.
 pub const CLIENT_MEMORY_BYTES_DEFAULT: usize = 256 << 20;
-/// The least of it, bytes.
+/// Minimum size of that memory, in bytes.
 pub const CLIENT_MEMORY_BYTES_MIN: usize = 16 << 20;
 
-/// How S3 over RDMA is served.
+/// Configuration of the RDMA server.
 #[derive(Debug, Clone)]
 pub struct RdmaConfig {
-    /// Where to listen.
     pub listen: Vec<ListenEndpoint>,
     /// The region that logins must name; `us-east-1` by default.
     pub region: String,
-    /// Registered memory for all clients together, bytes; 256 MiB by default.
+    /// Total registered memory for clients, in bytes; 256 MiB by default.
     pub memory_bytes: usize,
-    /// Of that, what each client on `shm` has for itself, bytes: a peer on `shm` can look at the whole pool that it shares, so
-    /// that none is shared. 8 MiB by default.
+    /// Size of each `shm` client's private pool in bytes, taken from `memory_bytes`. Pools are private because an `shm` peer can read the whole pool that it maps. 8 MiB by default.
     pub shm_client_bytes: usize,
-    /// Connections at once; 512 by default.
+    /// Maximum number of connections; 512 by default.
     pub connections_max: usize,
-    /// Connections at once that have not logged in; 32 by default.
+    /// Maximum number of connections that have not logged in; 32 by default.
     pub unauthenticated_max: usize,
-    /// Longest silence of a client that owes bytes; 15 s by default.
+    /// Maximum wait for data that a client is expected to send; 15 s by default.
     pub idle_timeout: Duration,
-    /// How long running requests may take to finish after a stop; 20 s by default.
+    /// Time that requests in flight have to finish at shutdown; 20 s by default.
     pub shutdown_timeout: Duration,
-    /// Whether connections are encrypted. By default those over `tcp` are, where the client is on another host and can, and others when the client
-    /// wants it.
+    /// Whether connections are encrypted. By default, `tcp` connections are if the client is on another host and supports it, and others only if the client requests it.
     pub encryption: WireEncryption,
-    /// Times of the fabric.
+    /// Timeouts and other settings of the fabric.
     pub tunables: Tunables,
-    /// Where requests are logged; nowhere by default.
+    /// The audit log; disabled by default.
     pub audit: AuditLog,
-    /// Where they are counted; for themselves by default.
+    /// Request metrics; a private set by default.
     pub requests: Arc<RequestCounters>,
 }
 
 impl RdmaConfig {
-    /// At these endpoints, with defaults for the rest.
+    /// Creates a configuration with these endpoints and defaults for the rest.
     pub fn new(listen: Vec<ListenEndpoint>) -> Self {
         Self {
             listen,

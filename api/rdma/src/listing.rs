@@ -1,4 +1,4 @@
-//! Listings, streamed: entries in messages that the client pays for with its word, page by page from the index.
+//! Streams listings page by page from the index, in messages paced by the client's credits.
 
 use crate::context::{RequestState, SessionContext};
 use crate::follow_up::FollowUp;
@@ -17,12 +17,12 @@ use tenfour_types::{Headers, Scaled, VersionRef};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-/// What an entry takes in a message at most, besides its key, bytes.
+/// Maximum encoded size of an entry excluding its key, in bytes.
 const ENTRY_BYTES: usize = 96;
-/// Entries of one message together, bytes: the next one always fits.
+/// Flush threshold in bytes; leaves space for one more entry.
 const MESSAGE_BYTES: usize = BODY_BYTES_MAX - ENTRY_BYTES - KEY_BYTES_MAX - 64;
 
-/// What is asked for.
+/// The parameters of a listing request.
 pub(super) struct Listing {
     pub(super) prefix: String,
     pub(super) delimiter: String,
@@ -68,7 +68,7 @@ impl SessionContext {
         }
     }
 
-    /// The same, of all versions.
+    /// Like `list`, for all versions.
     pub(super) async fn list_versions(
         &self,
         access: &AccessRequest,
@@ -118,7 +118,7 @@ fn listing_access(access: &AccessRequest, operation: &str, listing: &Listing) ->
         ("s3:delimiter", listing.delimiter.clone()),
         ("s3:max-keys", listing.limit.to_string()),
     ];
-    // Over HTTP, too, the prefix of everything is an empty one, and no delimiter is none.
+    // As over HTTP, an empty prefix is a condition value, but an empty delimiter is absent.
     let condition_keys =
         condition_keys.into_iter().filter(|(key, value)| *key != "s3:delimiter" || !value.is_empty());
     let condition_keys = condition_keys.map(|(key, value)| (key.to_owned(), value)).collect();
@@ -130,7 +130,7 @@ pub(super) fn invalid_token() -> Rejection {
     Rejection::new("InvalidArgument", "The continuation token provided is incorrect")
 }
 
-/// A token for what comes after a version: its id as far as there is one, a space, and the key. The two are what S3 over HTTP has for that.
+/// Builds the continuation token after a version: its id, if any, a space, and the key. These are S3's version id marker and key marker.
 fn version_token(key: &str, version: Option<VersionRef>) -> String {
     match version {
         Some(VersionRef::Id(id)) => format!("{} {key}", id.to_marker()),
@@ -172,7 +172,7 @@ fn to_wire_version(entry: VersionListEntry) -> VersionEntry {
     }
 }
 
-/// One line of either listing.
+/// An entry of an object or version listing.
 pub(super) trait ListingEntry: Sized {
     fn name(&self) -> &str;
     fn message(id: u32, entries: Vec<Self>) -> ToClient;
@@ -198,12 +198,12 @@ impl ListingEntry for VersionEntry {
     }
 }
 
-/// Lines on their way, in messages as long as may be.
+/// Batches listing entries into messages of maximum size.
 pub(super) struct EntryStream<'a, E> {
     context: &'a SessionContext,
     id: u32,
     follow_ups: &'a mut mpsc::Receiver<FollowUp>,
-    /// Messages that may be sent.
+    /// Number of messages that may be sent before more credit is needed.
     credit: u32,
     entries: Vec<E>,
     bytes: usize,

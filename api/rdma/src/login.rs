@@ -1,8 +1,6 @@
-//! The login: proof of who the client is, before anything else is served. See `tenfour_types::native::login`.
+//! Authenticates a client before anything else is served. See `tenfour_types::native::login`.
 //!
-//! Whoever is not believed learns one thing only: no. An unknown user costs the same work as a wrong proof, down to the question to
-//! the metadata service whether the cached users are old. Only who has proved to know the secret key of temporary credentials hears that they have
-//! expired.
+//! A failed login reveals nothing but the rejection. An unknown user costs the same work as a wrong proof, including the refresh of the cached users. Only a client that proved knowledge of a temporary secret key learns that its credentials have expired.
 
 use bytes::Bytes;
 use std::sync::Arc;
@@ -23,11 +21,11 @@ use tenfour_types::{DecodeError, Scaled, Wire as _};
 use thiserror::Error;
 use tokio::time::timeout;
 
-/// How many days a login's date may be off.
+/// Maximum skew of a login's date, in days.
 const DATE_SKEW_DAYS_MAX: i64 = 1;
 const MS_PER_DAY: u64 = 24 * 3600 * 1000;
 
-/// Why there is no session.
+/// Why a login failed.
 #[derive(Debug, Error)]
 pub(super) enum LoginError {
     #[error("timed out waiting for the login")]
@@ -38,7 +36,7 @@ pub(super) enum LoginError {
     Unexpected,
     #[error("refused")]
     Rejected,
-    /// Both ends say that they can encrypt, this one wanted to, and nothing is encrypted.
+    /// Both ends support encryption and this one requested it, but the connection is not encrypted.
     #[error("encryption was downgraded by something between the client and this gateway")]
     PlainText,
     #[error("connection error: {0}")]
@@ -47,12 +45,12 @@ pub(super) enum LoginError {
     Operation(#[from] OperationError),
 }
 
-/// What a gateway asks logins for.
+/// Verifies logins.
 pub(super) struct Authenticator {
     backend: Arc<dyn Backend>,
     refresher: ConfigRefresher,
     region: String,
-    /// Stands for the secret of users that are not there.
+    /// Used in place of an unknown user's secret key.
     dummy_secret: String,
 }
 
@@ -66,7 +64,7 @@ impl Authenticator {
         }
     }
 
-    /// Who is at the other end, and the keys of what follows.
+    /// Runs the login, and returns the authenticated client and the session keys.
     pub(super) async fn admit(
         &self,
         connection: &Connection,
@@ -157,7 +155,7 @@ fn invalid_credentials() -> Rejection {
     Rejection::new("AccessDenied", text)
 }
 
-/// That of who has proved to know its secret key.
+/// Opens the session of a client that has proved knowledge of its secret key.
 fn session(config: &Config, token: &str, access_key: &str) -> Result<Arc<Session>, Rejection> {
     match sessions::session(config, token, access_key, now_ms() / 1000) {
         Ok(session) => Ok(Arc::new(session)),
@@ -166,20 +164,19 @@ fn session(config: &Config, token: &str, access_key: &str) -> Result<Arc<Session
     }
 }
 
-/// The temporary credentials have expired.
+/// The error for expired temporary credentials.
 pub(super) fn expired() -> Rejection {
     Rejection::new("ExpiredToken", "The provided token has expired.")
 }
 
-/// Who has logged in.
+/// An authenticated client.
 pub(super) struct Client {
     pub(super) requester: Requester,
     session: Option<Arc<Session>>,
 }
 
 impl Client {
-    /// Whether it is still somebody who may anything at all: a user that is disabled, removed or has another secret is not, and neither is a
-    /// session that was revoked, with its user, its role or all others.
+    /// Fails if the user was disabled or removed or has a new secret key, or if the session was revoked: with its user, with its role, or with all sessions.
     pub(super) fn check_still_valid(&self, config: &Config) -> Result<(), AccessError> {
         match &self.session {
             Some(_) => self.requester.identity(config).map(drop),
@@ -187,7 +184,7 @@ impl Client {
         }
     }
 
-    /// Whose part of everything it takes: all sessions of a user or a role share one.
+    /// Returns the account that resource limits apply to. All sessions of a user or role share one.
     pub(super) fn account(&self) -> String {
         match self.session.as_ref().map(|session| &session.of) {
             None => self.requester.access_key.clone(),
@@ -198,7 +195,7 @@ impl Client {
         }
     }
 
-    /// How long its credentials are still good, if they are temporary.
+    /// Returns the remaining lifetime of temporary credentials.
     pub(super) fn time_to_expiry(&self) -> Option<Duration> {
         let expires_ms = self.session.as_ref()?.expires_s.saturating_mul(1000);
         Some(Duration::from_millis(expires_ms.saturating_sub(now_ms())))

@@ -1,10 +1,8 @@
-//! Registered memory of clients from outside: one pool for all of them, but a pool of its own for each on `shm`.
+//! Registered memory for external clients: one shared pool, except that each `shm` client gets a private pool.
 //!
-//! Over `tcp` and `verbs` a client reaches what it was granted and nothing else. Over `shm` it maps the whole pool and can look at all
-//! of it, so nothing in it may be anybody else's. Together they never exceed the budget: half is for `shm`, if both are served.
+//! Over `tcp` and `verbs`, a client can access only what it was granted. Over `shm` it maps the whole pool, which therefore must hold no other client's data. The pools together never exceed the budget; if both kinds are served, half of it is for `shm`.
 //!
-//! **Nobody waits for memory while holding some** of it that does not come back by itself: whoever holds memory finishes. A user has
-//! at most half of the shared pool.
+//! **No request waits for memory while holding some** that would not be released on its own, so every holder can finish. One user may hold at most half of the shared pool.
 
 use crate::RdmaConfig;
 use std::sync::Arc;
@@ -15,20 +13,20 @@ use tenfour_types::native::PUBLIC_HANDSHAKE_KEY;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{sleep, timeout};
 
-/// A request waits so long for memory before it is refused.
+/// A request is rejected after waiting this long for memory.
 const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(15);
-/// What memory of a user is counted in, bytes.
+/// Granularity of per-user memory accounting, in bytes.
 const UNIT_BYTES: usize = 4096;
-/// How often the memory of a client that has gone is looked at, until it let go of all of it.
+/// Interval at which a disconnected client's pool is polled until it is entirely free.
 const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// No memory came in time.
+/// No memory became available in time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Exhausted;
 
-/// The memory of a door.
+/// The client memory of an RDMA server.
 pub(super) struct Memory {
-    /// Where it listens, and the memory of clients that share one.
+    /// The domain that listens, and whose pool `tcp` and `verbs` clients share.
     pub(super) shared: Domain,
     private_pool_bytes: usize,
     private_pools_max: usize,
@@ -64,7 +62,7 @@ impl Memory {
         })
     }
 
-    /// Memory for one more client; `None` when the budget is spent.
+    /// Returns the memory for a new client, or `None` if the budget is exhausted.
     pub(super) fn for_client(&self, provider: Provider) -> Option<ClientMemory> {
         if provider != Provider::Shm {
             return Some(ClientMemory { domain: self.shared.clone(), private_pool: None });
@@ -77,7 +75,7 @@ impl Memory {
         Some(ClientMemory { domain, private_pool: Some(permit) })
     }
 
-    /// What clients hold, bytes.
+    /// Returns the bytes held by clients.
     pub(super) fn used_bytes(&self) -> usize {
         let shared = self.shared.pool();
         let private_pool = self.private_pools_max - self.private_pool.available_permits();
@@ -88,7 +86,7 @@ impl Memory {
 /// The memory of one client.
 pub(super) struct ClientMemory {
     pub(super) domain: Domain,
-    /// A pool of its own.
+    /// Set if the client has a private pool.
     private_pool: Option<OwnedSemaphorePermit>,
 }
 
@@ -99,7 +97,7 @@ impl ClientMemory {
 }
 
 impl Drop for ClientMemory {
-    /// A pool of its own counts until its last byte was let go: a client that is gone without a word may still be reading.
+    /// A private pool counts against the budget until it is entirely free, since a client that vanished may still be reading.
     fn drop(&mut self) {
         let Some(permit) = self.private_pool.take() else { return };
         let pool = self.domain.pool().clone();
@@ -117,33 +115,33 @@ impl Drop for ClientMemory {
     }
 }
 
-/// Lends the memory of a client to its requests.
+/// Leases a client's memory to its requests.
 #[derive(Clone)]
 pub(super) struct ClientAllocator {
     pool: Pool,
     share: Option<Arc<Semaphore>>,
 }
 
-/// A user's part of the memory; `None` where it is the client's own.
+/// A charge against the user's share of the shared pool; `None` for a private pool.
 pub(super) type Permit = Option<OwnedSemaphorePermit>;
 
-/// Units of a pool that one user may have.
+/// Returns how many units of a pool one user may hold.
 pub(super) fn user_share_units(pool: &Pool) -> usize {
     (pool.capacity_bytes() / UNIT_BYTES / 2).max(1)
 }
 
-/// The same, bytes.
+/// Like `user_share_units`, in bytes.
 pub(super) fn user_share_bytes(pool: &Pool) -> usize {
     user_share_units(pool) * UNIT_BYTES
 }
 
 impl ClientAllocator {
-    /// `share` is what the user may have of memory that others need too.
+    /// `share` limits the user's use of a shared pool.
     pub(super) fn new(pool: Pool, share: Option<Arc<Semaphore>>) -> Self {
         Self { pool, share }
     }
 
-    /// A buffer, when its turn comes. The caller holds none that others wait for.
+    /// Waits for a buffer. The caller must not hold one that others are waiting for.
     pub(super) async fn lease(&self, bytes: usize) -> Result<(Buffer, Permit), Exhausted> {
         let leasing = async {
             let permit = match self.share.clone() {
@@ -156,7 +154,7 @@ impl ClientAllocator {
         timeout(ACQUIRE_TIMEOUT.scaled(), leasing).await.map_err(|_| Exhausted)?
     }
 
-    /// The same, if there is so much now and nobody waits.
+    /// Leases a buffer only if it is available now and no other request is waiting.
     pub(super) fn try_lease(&self, bytes: usize) -> Option<(Buffer, Permit)> {
         let permit = match self.share.clone() {
             Some(share) => Some(share.try_acquire_many_owned(units(bytes)).ok()?),
@@ -165,7 +163,7 @@ impl ClientAllocator {
         Some((self.pool.try_lease(bytes)?, permit))
     }
 
-    /// Memory for a slot, which a client keeps as long as it stays: only while there is plenty.
+    /// Leases a slot, which the client keeps while it is connected; therefore only if more than half of the pool is free.
     pub(super) fn try_slot(&self, bytes: usize) -> Option<Buffer> {
         let has_headroom = self.pool.free_bytes() > self.pool.capacity_bytes() / 2;
         has_headroom.then(|| self.pool.try_lease(bytes)).flatten()

@@ -1,4 +1,4 @@
-//! What is counted of a request over RDMA. The native protocol has codes of errors, and no other status.
+//! Request metrics for RDMA. The native protocol has error codes but no HTTP status, so the status is derived from the code.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -12,7 +12,7 @@ use tenfour_outbound::percent::percent_encode;
 use tenfour_types::BucketName;
 use tenfour_types::native::{self, Request, Response, VersionSelector};
 
-/// A request that came.
+/// Holds a request's labels until it completes.
 pub(super) struct RequestMetricsRecorder {
     operation: Operation,
     bucket: Option<Arc<BucketCounters>>,
@@ -20,7 +20,7 @@ pub(super) struct RequestMetricsRecorder {
     received: u64,
 }
 
-/// How it ended.
+/// The outcome of a request.
 pub(super) struct Outcome {
     status: u16,
     error: Option<String>,
@@ -49,7 +49,7 @@ impl RequestMetricsRecorder {
         }
     }
 
-    /// Counts it, when its answer was sent.
+    /// Records the request after its response was sent.
     pub(super) fn record(
         &self,
         requests: &RequestCounters,
@@ -89,7 +89,7 @@ impl Outcome {
     }
 }
 
-/// What S3 would say over HTTP, as far as it is counted.
+/// Approximates the HTTP status that S3 would return, for metrics.
 fn http_status(error: &Rejection) -> u16 {
     error.status().unwrap_or(match error.code() {
         "InternalError" => 500,

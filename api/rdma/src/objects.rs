@@ -1,4 +1,4 @@
-//! Objects: put, get, head, delete.
+//! Object operations over RDMA: put, get, head and delete.
 
 use crate::body::{Body, Expected};
 use crate::context::{FinalWrite, RequestState, SessionContext};
@@ -23,10 +23,10 @@ use tenfour_types::native::{
 };
 use tenfour_types::{BucketName, ChecksumKind, Headers, ObjectKey, VersionRef};
 
-/// What an object keeps when its creator names no checksum.
+/// The checksum that is stored if the client specifies none.
 const DEFAULT_CHECKSUM: ChecksumKind = ChecksumKind::Crc64Nvme;
 
-/// Who asks, for which bucket.
+/// Builds the access request of this session's requester for a bucket.
 pub(super) fn access_request(
     context: &SessionContext,
     bucket: &str,
@@ -37,7 +37,7 @@ pub(super) fn access_request(
     Ok(context.requester.access_request(name, expected_owner))
 }
 
-/// The same request, for what an operation of S3 over HTTP does, so that it is decided alike.
+/// Adds the actions and condition keys of the equivalent HTTP operation, so that both are authorised identically.
 pub(super) fn for_operation(
     access: &AccessRequest,
     operation: &str,
@@ -55,12 +55,11 @@ pub(super) fn for_operation(
     access.for_actions(&actions, key).with_condition_keys(keys)
 }
 
-/// A key, checked.
 pub(super) fn object_key(key: &str) -> Result<ObjectKey, Rejection> {
     ObjectKey::new(key).map_err(|error| Rejection::new("KeyTooLongError", error.to_string()))
 }
 
-/// Headers, checked: one that no object keeps is refused rather than left out in silence.
+/// Rejects headers that cannot be stored with an object, rather than dropping them silently.
 pub(super) fn validate_headers(headers: Headers) -> Result<Headers, Rejection> {
     if let Some((name, _)) = headers.0.iter().find(|(name, _)| !is_stored(name) || !is_header_name(name)) {
         let text = format!(
@@ -80,7 +79,7 @@ pub(super) fn validate_headers(headers: Headers) -> Result<Headers, Rejection> {
     Ok(headers)
 }
 
-/// A name that HTTP can answer with later (RFC 9110, section 5.1), in lower case.
+/// Returns whether `name` is a valid lower-case HTTP field name (RFC 9110, section 5.1), since it may later be returned over HTTP.
 fn is_header_name(name: &str) -> bool {
     name.bytes()
         .all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || b"!#$%&'*+-.^_`|~".contains(&byte))
@@ -95,7 +94,7 @@ pub(super) fn precondition(wire: native::Precondition) -> Precondition {
     }
 }
 
-/// The version that a request is of; `None` for the current one.
+/// Returns the requested version, or `None` for the current one.
 fn parse_version(versions: VersionSelector<'_>) -> Result<Option<VersionRef>, Rejection> {
     let VersionSelector::Id(text) = versions else { return Ok(None) };
     let invalid = |_| Rejection::new("InvalidArgument", "Invalid version id specified");
@@ -188,7 +187,7 @@ impl SessionContext {
         }
     }
 
-    /// What is told of an object whose bytes are not read: its checksums too, unless its key is refused to who asks.
+    /// Returns an object's metadata for a response without data. Omits the checksums if the requester may not use the object's encryption key.
     fn head_info(&self, access: &AccessRequest, known: &ObjectMetadata, parts: Option<u32>) -> ObjectInfo {
         let mut object = object_info(known, parts);
         if !may_reveal_checksums(&*self.shared.backend, access, known.attributes.encryption.as_deref()) {
@@ -295,7 +294,7 @@ impl SessionContext {
         })
     }
 
-    /// Brings bytes in and stores them; `kind` is the checksum to keep when the client gives none.
+    /// Receives and stores a body. `kind` is the checksum algorithm to store if the client gives no checksum.
     pub(super) async fn store(
         &self,
         access: &AccessRequest,
@@ -340,15 +339,15 @@ fn part_count(requested_range: ReadRange, parts: Option<u32>) -> Option<u32> {
     if matches!(requested_range, ReadRange::Part(_)) { parts } else { None }
 }
 
-/// The bytes of a GET on their way into the client's memory: copied once into memory of the door, hashed there, and written.
+/// Writes a GET's data into the client's memory. The data is copied once into the server's registered memory, and hashed there.
 struct Writer<'a> {
     context: &'a SessionContext,
     destination: Option<Remote>,
     bytes: u64,
-    /// Bytes that are in chunks, the current one included.
+    /// Bytes copied into chunks, including the current one.
     copied: u64,
     chunk: Option<Chunk>,
-    /// Chunks that were posted, oldest first.
+    /// Posted WRITEs, oldest first.
     posted: VecDeque<(Completion<()>, Permit)>,
     hasher: blake3::Hasher,
 }
@@ -400,7 +399,7 @@ impl<'a> Writer<'a> {
         Ok(())
     }
 
-    /// Memory for the next bytes. Waits for other clients only when none of its own is on its way back.
+    /// Leases the next chunk. Waits for other clients' memory only if none of this GET's own WRITEs is in flight.
     async fn next_chunk(&mut self) -> Result<Chunk, Rejection> {
         let bytes = usize::try_from(self.remaining()).unwrap_or(usize::MAX).min(CHUNK_BYTES);
         let offset = self.copied;
@@ -432,7 +431,7 @@ impl<'a> Writer<'a> {
         self.destination?.sub(u32::try_from(chunk.offset).ok()?, u32::try_from(chunk.buffer.len()).ok()?)
     }
 
-    /// The digest of all bytes, and the last chunk, which goes out with the answer.
+    /// Returns the digest of all data, and the last chunk, which is posted with the response.
     fn finish(mut self) -> ([u8; 32], FinalWrite) {
         let last = self.chunk.take();
         let to = last.as_ref().and_then(|chunk| self.remote_range(chunk));
@@ -441,7 +440,7 @@ impl<'a> Writer<'a> {
     }
 }
 
-/// Nobody will read this: the connection is in its error state.
+/// This error never reaches the client, since the connection has failed.
 fn connection_lost(error: OperationError) -> Rejection {
     OpError::Metadata(format!("lost the connection to the client: {error}")).into()
 }

@@ -1,4 +1,4 @@
-//! The listening end: lets so many in, gives each its memory, and sees the sessions to their end.
+//! The RDMA listener: limits connections, assigns memory to each client, and runs the sessions.
 
 use crate::context::GroupNetwork;
 use crate::login::{Authenticator, LoginError};
@@ -22,22 +22,19 @@ use thiserror::Error;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
 use tokio::task::JoinSet;
 
-/// Why there is no door.
+/// Why the RDMA server failed to start.
 #[derive(Debug, Error)]
 pub enum RdmaServerError {
-    /// The configuration makes no sense.
     #[error("S3 over RDMA: {0}")]
     Config(&'static str),
-    /// Memory cannot be registered.
     #[error("failed to register memory for S3 over RDMA: {0}")]
     Memory(#[from] OpenError),
-    /// An endpoint cannot be listened on.
     #[error("S3 over RDMA: {0}")]
     Listen(#[from] ListenError),
 }
 
 impl RdmaServerError {
-    /// Whether the same call can succeed later.
+    /// Returns whether retrying may succeed.
     pub fn is_retryable(&self) -> bool {
         matches!(self, Self::Listen(error) if error.is_retryable())
     }
@@ -53,7 +50,7 @@ pub struct RdmaServer {
     connections: Arc<Semaphore>,
 }
 
-/// What a door holds; for tests and `status`.
+/// A live view of the server's resource usage, for tests and `status`.
 #[derive(Clone)]
 pub struct RdmaServerStatus {
     memory: Arc<Memory>,
@@ -62,19 +59,19 @@ pub struct RdmaServerStatus {
 }
 
 impl RdmaServerStatus {
-    /// Registered memory that clients hold now, bytes.
+    /// Returns the bytes of registered memory that clients hold.
     pub fn used_bytes(&self) -> usize {
         self.memory.used_bytes()
     }
 
-    /// Connections, those included that have not logged in.
+    /// Returns the number of connections, including unauthenticated ones.
     pub fn connections(&self) -> usize {
         self.connections_max - self.connections.available_permits()
     }
 }
 
 impl RdmaServer {
-    /// Listens; nobody is served before [`RdmaServer::run`].
+    /// Binds the listeners. No client is served before [`RdmaServer::run`].
     pub async fn bind(backend: Arc<dyn Backend>, config: RdmaConfig) -> Result<Self, RdmaServerError> {
         if config.memory_bytes < CLIENT_MEMORY_BYTES_MIN {
             return Err(RdmaServerError::Config("its memory must be at least 16 MiB"));
@@ -99,12 +96,12 @@ impl RdmaServer {
         Ok(Self { shared, authenticator, memory, listeners, config, connections })
     }
 
-    /// Where it listens, with the ports that were chosen.
+    /// Returns the listen endpoints, with the ports that were actually bound.
     pub fn endpoints(&self) -> Vec<Endpoint> {
         self.listeners.iter().map(Listener::local_endpoint).collect()
     }
 
-    /// What it holds, also later.
+    /// Returns a status handle that stays valid while the server runs.
     pub fn status(&self) -> RdmaServerStatus {
         RdmaServerStatus {
             memory: self.memory.clone(),
@@ -113,7 +110,7 @@ impl RdmaServer {
         }
     }
 
-    /// Serves until `shutdown` resolves, and then lets the requests that run finish.
+    /// Serves until `shutdown` resolves, then lets requests in flight finish.
     pub fn run(self, shutdown: impl Future<Output = ()> + Send + 'static) -> BoxFuture<'static, ()> {
         self.run_boxed(Box::pin(shutdown))
     }
@@ -171,14 +168,14 @@ async fn accept(mut listener: Listener, sender: mpsc::Sender<Incoming>) {
     }
 }
 
-/// A client on its way in.
+/// A client that has not logged in yet.
 struct PendingClient {
     shared: Arc<GroupNetwork>,
     authenticator: Arc<Authenticator>,
     encryption: WireEncryption,
     client_memory: ClientMemory,
     permit: OwnedSemaphorePermit,
-    /// Until it has logged in.
+    /// Held until the client has logged in.
     peer: UnauthenticatedPeer,
 }
 
@@ -218,7 +215,7 @@ impl PendingClient {
         }
         connection.close().await;
         drop(connection);
-        // The connection's memory first, then the place of the next one.
+        // Release the memory before the permit, so that the next client can get it.
         drop((client_memory, permit));
         tracing::debug!(authenticated = is_authenticated.load(Ordering::Relaxed), "client disconnected");
     }

@@ -1,8 +1,6 @@
-//! One client's session, from its welcome to its end.
+//! One client's session, from the welcome message to its end.
 //!
-//! One task takes what the client sends, frame by frame, and begins a task for each request; those answer for themselves. A frame
-//! that is not the next one of this session, or says what the protocol does not, ends it without a word: whoever sent it is not the
-//! client that logged in, or not one that can be spoken with.
+//! One task receives the client's frames and spawns a task per request, which sends its own response. A frame that is out of sequence or violates the protocol ends the session without a response, since its sender is either not the authenticated client or is broken.
 
 use crate::channel::Outgoing;
 use crate::context::{FinalWrite, GroupNetwork, RequestState, SessionContext, SlotRequest};
@@ -29,9 +27,9 @@ use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-/// Requests of a session that run, or are answered and wait for a place in the send queue; with more, nothing is read.
+/// Maximum number of a session's requests that are running or waiting to send their response. At this limit, no more frames are read.
 const TASKS_MAX: usize = 2 * REQUESTS_MAX;
-/// A client that is told of the end of its session has so long to take note.
+/// Time that a client has to read the close notice and disconnect.
 const CLOSE_NOTICE_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Why a session ends.
@@ -51,7 +49,7 @@ enum SessionEnd {
     Terminated(Rejection),
 }
 
-/// A client that has logged in.
+/// The session of an authenticated client.
 pub(super) struct Session {
     context: Arc<SessionContext>,
     client: Client,
@@ -68,7 +66,7 @@ fn condition_keys(connection: &Connection) -> Vec<(String, String)> {
         let socket = connection.liveness_fd().try_clone_to_owned().map(TcpStream::from);
         socket.and_then(|socket| socket.peer_addr()).ok().map(|peer| peer.ip().to_canonical())
     };
-    // A value that is no address fails closed: an `Allow` on it does not apply, and a `Deny` does.
+    // An unparsable address fails closed: an `Allow` on it does not apply, and a `Deny` does.
     let address = address.map_or_else(|| "unknown".to_owned(), |address| address.to_string());
     vec![
         ("aws:SecureTransport".to_owned(), connection.is_encrypted().to_string()),
@@ -77,7 +75,7 @@ fn condition_keys(connection: &Connection) -> Vec<(String, String)> {
 }
 
 impl Session {
-    /// Welcomes a client; `None` when it is gone already, or its user has too many connections.
+    /// Sends the welcome message. Returns `None` if the client has disconnected, or its user has too many connections.
     pub(super) async fn start(
         shared: Arc<GroupNetwork>,
         connection: Connection,
@@ -115,11 +113,11 @@ impl Session {
         Some(Self { context, client, opener, tasks: JoinSet::new(), is_stopping: false })
     }
 
-    /// Serves the client until it goes, breaks the protocol, may nothing any more, or the gateway stops.
+    /// Serves the client until it disconnects, violates the protocol or loses its credentials, or the gateway stops.
     pub(super) async fn run(mut self, stopped: watch::Receiver<bool>, config: watch::Receiver<Arc<Config>>) {
         let id = self.context.outgoing.connection.id();
         let end = self.serve(stopped, config).await;
-        // Requests that still run end here; a commit that was sent has a task of its own.
+        // Abort running requests. A commit that was already sent continues in its own task.
         self.tasks.shutdown().await;
         match end {
             SessionEnd::Terminated(error) => {
@@ -153,7 +151,7 @@ impl Session {
                     Err(error) if error.is_panic() => Err(SessionEnd::Protocol("a request handler panicked")),
                     _ => Ok(()),
                 },
-                // Rung for a version that may be older than the one that this session was let in by: the newest is looked at.
+                // The notification may carry a configuration older than the one that admitted this session, so check the newest.
                 Ok(()) = config.changed() => {
                     config.mark_unchanged();
                     self.check_still_authorised(&self.context.shared.backend.config())
@@ -176,7 +174,7 @@ impl Session {
         }
     }
 
-    /// Who may nothing any more is shown out.
+    /// Ends the session if its credentials are no longer valid.
     fn check_still_authorised(&self, config: &Config) -> Result<(), SessionEnd> {
         self.client.check_still_valid(config).map_err(|error| SessionEnd::Terminated(error.into()))
     }
@@ -279,14 +277,14 @@ impl Session {
                 Err(SessionEnd::Protocol("wrong kind of follow-up message for this request"))
             }
             Some(Some((_, sender))) => match sender.try_send(follow_up) {
-                // The request has all that it wanted, and is about to be answered.
+                // A closed queue means that the request has all its input, and is about to respond.
                 Ok(()) | Err(mpsc::error::TrySendError::Closed(_)) => Ok(()),
                 Err(mpsc::error::TrySendError::Full(_)) => {
                     Err(SessionEnd::Protocol("too many follow-up messages for a request"))
                 }
             },
             Some(None) => Err(SessionEnd::Protocol("this request accepts no follow-up messages")),
-            // It was refused while this was on its way.
+            // The request was rejected while this message was in flight.
             None => Ok(()),
         }
     }
@@ -308,7 +306,7 @@ impl SessionContext {
             Ok(access) => access.with_arrival(state.audit.arrival.as_ref()),
             Err(error) => return (Err(error), None),
         };
-        // Each in a box of its own size: a request's task is moved as a whole, and a HEAD is no PUT.
+        // Box each operation's future, so that a small request's task is not as large as the largest operation's.
         let result = match operation {
             Operation::Get { read, into } => {
                 return Box::pin(self.get(&access, (&key, versions), (read, into), state)).await;
@@ -360,7 +358,7 @@ fn shutting_down() -> Rejection {
 async fn send_close_notice(outgoing: &Outgoing, error: Rejection) {
     let notice = timeout(CLOSE_NOTICE_TIMEOUT.scaled(), async {
         outgoing.send(&ToClient::Closing(error.into())).await?;
-        // The client hangs up when it has read that.
+        // The client disconnects once it has read the notice.
         outgoing.connection.closed().await;
         Ok::<_, OperationError>(())
     });
@@ -369,7 +367,7 @@ async fn send_close_notice(outgoing: &Outgoing, error: Rejection) {
     }
 }
 
-/// Returns when the door is told to stop, or is gone.
+/// Returns when the server is asked to stop, or is dropped.
 pub(super) async fn wait_for_stop(stopped: &mut watch::Receiver<bool>) {
     let _ = stopped.wait_for(|stop| *stop).await;
 }

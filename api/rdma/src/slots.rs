@@ -1,6 +1,6 @@
-//! The slots of a session: memory that a client may write one small request to, each time it was granted.
+//! A session's slots: buffers into which the client may write one small request per grant.
 //!
-//! A slot goes round: granted → written by the client → sealed → read by the request → granted again, under a new key, with the answer.
+//! A slot's cycle: granted → written by the client → sealed → read by the request → granted again, under a new key, with the response.
 
 use crate::memory::ClientAllocator;
 use parking_lot::Mutex;
@@ -8,7 +8,7 @@ use std::time::Duration;
 use tenfour_rdma::{Buffer, Connection, Grant, Open, Sealed};
 use tenfour_types::native::{SESSION_MS_MAX, SLOT_BYTES, SLOTS_MAX, Slot};
 
-/// Beyond the session's own end.
+/// Longer than the maximum lifetime of a session.
 const GRANT_TTL: Duration = Duration::from_millis(SESSION_MS_MAX + 3_600_000);
 
 pub(super) struct Slots {
@@ -17,13 +17,13 @@ pub(super) struct Slots {
 }
 
 impl Slots {
-    /// As many as there is plenty of memory for; perhaps none.
+    /// Grants as many slots as spare memory allows, possibly none.
     pub(super) fn grant(connection: Connection, allocator: &ClientAllocator) -> (Self, Vec<Slot>) {
         let this = Self { connection, grants: Mutex::default() };
         let mut granted = Vec::new();
         for index in 0..SLOTS_MAX {
             let Some(mut buffer) = allocator.try_slot(SLOT_BYTES) else { break };
-            // What others left here is nobody's to guess; later rounds hold what this client wrote itself.
+            // Erase other clients' data. After that, the slot holds only what this client wrote.
             buffer.fill(0);
             this.grants.lock().push(None);
             granted.extend(this.regrant(index as u16, buffer));
@@ -31,7 +31,7 @@ impl Slots {
         (this, granted)
     }
 
-    /// What was written to a slot, now that nobody can change it; `None` when it was not granted.
+    /// Revokes a slot's grant and returns its contents; `None` if it was not granted.
     pub(super) async fn seal(&self, index: u32) -> Option<Sealed> {
         let grant = self.grants.lock().get_mut(usize::try_from(index).ok()?)?.take()?;
         Some(grant.seal().await)

@@ -1,4 +1,4 @@
-//! Multipart uploads.
+//! Multipart uploads over RDMA.
 
 use crate::context::{RequestState, SessionContext};
 use crate::encryption;
@@ -16,10 +16,10 @@ use tenfour_types::native::{self, Content, NamedPart, PARTS_PER_MESSAGE_MAX, Res
 use tenfour_types::{Checksum, ChecksumKind, Headers, Scaled, UploadId};
 use tokio::time::timeout;
 
-/// Lists of parts of one connection that may be incomplete.
+/// Maximum number of partly received part lists per connection.
 pub(super) const PART_LISTS_MAX: usize = 4;
 
-/// What the client says of the whole.
+/// The parameters of CompleteUpload, except for the parts.
 pub(super) struct CompletionParams {
     pub(super) count: u32,
     pub(super) precondition: native::Precondition,
@@ -28,7 +28,7 @@ pub(super) struct CompletionParams {
     pub(super) size: Option<u64>,
 }
 
-/// An upload's id; one that none could be is one that is not there.
+/// Parses an upload id. A malformed id is reported as `NoSuchUpload`.
 fn upload_id(text: &str) -> Result<UploadId, Rejection> {
     text.parse().map_err(|_| OpError::NoSuchUpload.into())
 }

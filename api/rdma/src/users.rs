@@ -1,4 +1,4 @@
-//! Who is connected, how much each user may have, and the watch that ends the sessions of those who may nothing any more.
+//! Per-user limits for connected clients, and the configuration watch that ends sessions whose credentials were revoked.
 
 use parking_lot::Mutex;
 use std::collections::HashMap;
@@ -10,19 +10,18 @@ use tenfour_ops::Backend;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, sleep, timeout};
 
-/// Connections of one user.
+/// Maximum number of connections per user.
 const CONNECTIONS_MAX: usize = 256;
-/// Unanswered requests of one user, over all its connections.
+/// Maximum number of requests in flight per user, across all connections.
 const REQUESTS_MAX: usize = 1024;
-/// How often the cached users are looked at, and asked for again: both together are well within the second that a revocation may take.
+/// Intervals for polling and for refreshing the cached users. Together they are well below the one second that a revocation may take.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const REFRESH_INTERVAL: Duration = Duration::from_millis(400);
 
-/// One user's part of everything.
+/// One user's resource limits.
 pub(super) struct UserLimits {
-    /// Memory of the shared pool.
+    /// The user's share of the shared pool.
     pub(super) memory: Arc<Semaphore>,
-    /// Requests.
     pub(super) requests: Arc<Semaphore>,
     connections: AtomicUsize,
 }
@@ -33,7 +32,7 @@ pub(super) struct ConnectedUsers {
     memory_units: usize,
 }
 
-/// A connection of a user, counted while it lives.
+/// Counts as a connection of a user until dropped.
 pub(super) struct UserConnection(Arc<UserLimits>);
 
 impl std::ops::Deref for UserConnection {
@@ -55,7 +54,7 @@ impl ConnectedUsers {
         Self { shares: Mutex::default(), memory_units }
     }
 
-    /// One more connection of a user; `None` when that is too many.
+    /// Registers a connection of a user; `None` if the user has too many.
     pub(super) fn join(&self, access_key: &str) -> Option<UserConnection> {
         let mut shares = self.shares.lock();
         let share = match shares.get(access_key).and_then(Weak::upgrade) {
@@ -79,16 +78,15 @@ impl ConnectedUsers {
     }
 }
 
-/// Tells sessions of every newer version of buckets and users. The gateway's cache follows the metadata service by itself, as a rule
-/// within milliseconds; while somebody is connected it is asked for again as well, since a replica that is cut off tells nothing.
+/// Notifies sessions of each new configuration version. The gateway's cache normally follows the metadata service within milliseconds. While clients are connected it is also refreshed explicitly, since a partitioned replica sends no updates.
 pub(super) async fn watch_config(backend: Arc<dyn Backend>, newest: watch::Sender<Arc<Config>>) {
     let mut last_refresh = Instant::now();
     while !newest.is_closed() {
         sleep(POLL_INTERVAL).await;
-        // The server's own receiver is one.
+        // The server itself holds one receiver.
         if newest.receiver_count() > 1 && last_refresh.elapsed() >= REFRESH_INTERVAL {
             last_refresh = Instant::now();
-            // Not waited for longer than until the next: what the cache hears by itself must be told meanwhile.
+            // Bound the wait, so that updates that the cache receives on its own are still forwarded.
             match timeout(REFRESH_INTERVAL, backend.refresh_config()).await {
                 Ok(Ok(_)) => {}
                 Ok(Err(error)) => {

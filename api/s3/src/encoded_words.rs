@@ -1,13 +1,12 @@
-//! Metadata beyond ASCII, as S3 carries it in headers (RFC 2047): `=?UTF-8?B?w6Q=?=` is `ä`.
+//! Encodes non-ASCII metadata in headers as S3 does (RFC 2047): `=?UTF-8?B?w6Q=?=` is `ä`.
 //!
-//! Objects keep the text itself, whether it came as bytes of UTF-8 or as such words. Answers carry words, since many SDKs read headers as
-//! ASCII or as Latin-1.
+//! Objects store the decoded text, whether it arrived as raw UTF-8 or as encoded words. Responses use encoded words, because many SDKs read headers as ASCII or Latin-1.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use std::borrow::Cow;
 
-/// The text as a header carries it: ASCII as it is, all else as one word. S3 does not cut long ones either.
+/// Encodes text for a header. ASCII is unchanged; anything else becomes a single encoded word, which S3 does not split either.
 pub fn encode(text: &str) -> Cow<'_, str> {
     if text.bytes().all(|byte| matches!(byte, b'\t' | b' '..=b'~')) {
         return Cow::Borrowed(text);
@@ -15,7 +14,7 @@ pub fn encode(text: &str) -> Cow<'_, str> {
     Cow::Owned(format!("=?UTF-8?B?{}?=", STANDARD.encode(text)))
 }
 
-/// The text that a header means. What only looks like a word stays as it is.
+/// Decodes a header value. Malformed encoded words are left unchanged.
 pub fn decode(value: &str) -> Cow<'_, str> {
     if !value.contains("=?") {
         return Cow::Borrowed(value);
@@ -25,7 +24,7 @@ pub fn decode(value: &str) -> Cow<'_, str> {
         let (space, from_token) = split_at_first(rest, |letter| !is_space(letter));
         let (token, next) = split_at_first(from_token, is_space);
         let word = decode_word(token);
-        // A long text is cut into several words; what stands between them is not part of it.
+        // Long text is split into several words, and the whitespace between them is not part of it.
         if !(follows_word && word.is_some()) {
             text.push_str(space);
         }
@@ -44,7 +43,7 @@ fn split_at_first(text: &str, predicate: impl Fn(char) -> bool) -> (&str, &str) 
     text.split_at(text.find(predicate).unwrap_or(text.len()))
 }
 
-/// `=?charset?encoding?text?=`. One with control characters does not count: it could not be answered as text.
+/// Decodes `=?charset?encoding?text?=`. Words with control characters are rejected, since they could not be returned in a header.
 fn decode_word(token: &str) -> Option<String> {
     let mut fields = token.strip_prefix("=?")?.strip_suffix("?=")?.splitn(3, '?');
     let (charset, encoding, encoded) = (fields.next()?, fields.next()?, fields.next()?);
@@ -53,7 +52,7 @@ fn decode_word(token: &str) -> Option<String> {
         "Q" | "q" => decode_q_encoding(encoded)?,
         _ => return None,
     };
-    // A language may follow (RFC 2231, section 5).
+    // The charset may have a language suffix (RFC 2231, section 5).
     let charset = charset.split('*').next().unwrap_or_default().to_ascii_lowercase();
     let text = match charset.as_str() {
         "utf-8" | "utf8" | "us-ascii" => String::from_utf8(bytes).ok()?,
@@ -63,7 +62,7 @@ fn decode_word(token: &str) -> Option<String> {
     (!text.contains(|letter: char| letter.is_ascii_control())).then_some(text)
 }
 
-/// `caf=C3=A9_noir`
+/// Decodes the Q encoding, as in `caf=C3=A9_noir`.
 fn decode_q_encoding(encoded: &str) -> Option<Vec<u8>> {
     let mut decoded = Vec::with_capacity(encoded.len());
     let mut bytes = encoded.bytes();
@@ -133,7 +132,7 @@ mod tests {
             "=?UTF-8?Q?=G0?=",
             "=?koi8-r?B?w6Q=?=",
             "x=?UTF-8?B?w6Q=?=",
-            // A line's end and more headers.
+            // A CRLF followed by an injected header.
             "=?UTF-8?B?DQphOiBi?=",
         ] {
             assert_eq!(decode(value), value);

@@ -1,4 +1,4 @@
-//! The errors of the operations ([`tenfour_ops::rejection`]) and of HTTP itself as the S3 library wants them.
+//! Converts operation errors ([`crate::ops::rejection`]) and HTTP-level errors to the S3 library's error type.
 
 use hyper::StatusCode;
 use hyper::header::{HeaderName, HeaderValue};
@@ -6,23 +6,23 @@ use s3s::{S3Error, S3ErrorCode};
 use std::borrow::Cow;
 pub use tenfour_ops::rejection::Rejection;
 
-/// A refusal with a code whose status is S3's own.
+/// Creates an error with a standard S3 code and that code's status.
 pub fn rejection(code: S3ErrorCode, message: impl Into<Cow<'static, str>>) -> Rejection {
     Rejection::new(code.as_str().to_owned(), message)
 }
 
-/// A refusal with a code that the S3 library does not know.
+/// Creates an error with a code that the S3 library does not know.
 pub fn custom(code: &'static str, status: u16, message: impl Into<Cow<'static, str>>) -> Rejection {
     Rejection::new(code, message).with_status(status)
 }
 
-/// What is not there yet.
+/// The error for an unsupported feature.
 pub fn not_implemented(what: &str) -> Rejection {
     let text = format!("{what} is not supported: send the request without it.");
     rejection(S3ErrorCode::NotImplemented, text)
 }
 
-/// As the library wants it.
+/// Converts an error to the S3 library's type.
 pub fn s3(error: impl Into<Rejection>) -> S3Error {
     let rejection: Rejection = error.into();
     // Over HTTP this is 400 InvalidPart, as Ceph's s3-tests expect; the native protocol keeps its own code.
@@ -35,7 +35,7 @@ pub fn s3(error: impl Into<Rejection>) -> S3Error {
         error.set_status_code(status);
     }
     if !rejection.headers().is_empty() {
-        // The library puts these in place of its own. One whose value cannot be sent is left out.
+        // The library replaces its own headers with these. Invalid header values are skipped.
         let base_headers = [("content-type", HeaderValue::from_static("application/xml"))];
         let extra_headers = rejection.headers().iter();
         let extra_headers =
@@ -46,7 +46,7 @@ pub fn s3(error: impl Into<Rejection>) -> S3Error {
     error
 }
 
-/// Names the region that a bucket is in.
+/// Response header with a bucket's region.
 pub const REGION: &str = "x-amz-bucket-region";
 
 #[cfg(test)]

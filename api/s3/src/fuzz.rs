@@ -1,7 +1,6 @@
-//! What must hold of any bytes that an S3 client sends: the fuzz targets of this crate, which plain tests replay over `fuzz/corpus`.
+//! This crate's fuzz targets: invariants that must hold for any input from an S3 client. Ordinary tests replay them over `fuzz/corpus`.
 //!
-//! Each function takes any bytes, panics where a promise is broken, and returns whether they were what it reads. What the S3 library
-//! parses by itself (policies, signatures) is not tried here.
+//! Each function accepts arbitrary bytes, panics if an invariant is violated, and returns whether the input parsed. What the S3 library parses itself (policies, signatures) is not fuzzed here.
 
 use crate::body::chunk_signer::ChunkSigner;
 use crate::body::chunked::{Decoder, FramingError, Step};
@@ -24,7 +23,7 @@ use tenfour_ops::conditions::parse_etag;
 use tenfour_ops::listing::{parse_token, token};
 use tenfour_types::limits::{HEADERS_BYTES_MAX, PUT_BYTES_MAX};
 
-/// Bytes before a body that say where it is cut.
+/// Number of leading input bytes that choose where the body is split.
 const CUTS: usize = 4;
 const HEADERS_MAX: usize = 64;
 const SECRET: &str = "secret";
@@ -34,7 +33,7 @@ const SEED: &str = "00";
 
 type Decoded = Result<(Vec<u8>, Vec<(String, String)>), FramingError>;
 
-/// An `aws-chunked` body: however it is cut into frames, the same comes out.
+/// Checks that an `aws-chunked` body decodes identically however it is split into frames.
 pub fn chunked(bytes: &[u8]) -> bool {
     let Some((cuts, body)) = bytes.split_first_chunk::<CUTS>() else { return false };
     let decoders: [fn() -> Decoder; 3] = [
@@ -82,7 +81,7 @@ fn decode(mut decoder: Decoder, body: &[u8], cuts: &[u8]) -> Decoded {
     Ok((data, decoder.trailers().to_vec()))
 }
 
-/// The head of a request, as lines: method and URI, then headers. Nothing is admitted whose signature leaves out what steers it.
+/// Parses a request head (method and URI, then one header per line), and checks that no request is admitted with unsigned control headers.
 pub fn request(bytes: &[u8]) -> bool {
     let Some(parts) = head(bytes) else { return false };
     let domain = || Some("s3.example".to_owned());
@@ -168,7 +167,7 @@ fn check_admitted(parts: &Parts, admitted: &Admitted) {
     }
 }
 
-/// The readers of headers that run after a request was admitted.
+/// Runs the header parsers that follow admission.
 fn read_headers(parts: &Parts) {
     if let Ok(kept) = headers::stored_headers(&parts.headers) {
         assert!(kept.bytes() <= HEADERS_BYTES_MAX);
@@ -197,7 +196,7 @@ fn read_headers(parts: &Parts) {
     }
 }
 
-/// A browser's form: its file is the same whether the body arrives at once or byte by byte.
+/// Checks that a browser form's file is the same whether the body arrives at once or byte by byte.
 pub fn form(bytes: &[u8]) -> bool {
     let Some(form) = Form::parse(bytes) else { return false };
     let (mut unsplit, mut bytewise) = (FileScanner::new(form.boundary), FileScanner::new(form.boundary));
@@ -207,7 +206,7 @@ pub fn form(bytes: &[u8]) -> bool {
     true
 }
 
-/// A document: what is written for the library says the same when it is read again.
+/// Checks that XML normalisation is idempotent.
 pub fn xml(bytes: &[u8]) -> bool {
     let Ok(written) = normalize(bytes) else { return false };
     let written = escape_references(written);
@@ -215,7 +214,7 @@ pub fn xml(bytes: &[u8]) -> bool {
     true
 }
 
-/// Texts in queries and headers that are ours to read: each has one meaning.
+/// Checks that the values we parse from queries and headers have one canonical encoding.
 pub fn text(bytes: &[u8]) -> bool {
     let Ok(text) = std::str::from_utf8(bytes) else { return false };
     assert_eq!(percent_decode(&percent_encode(text), false).as_deref(), Some(text));
@@ -246,7 +245,7 @@ mod tests {
     use super::*;
     use tenfour_types::sigv4::sha256_hex;
 
-    /// A body whose chunks are signed, and its trailers, if there are some.
+    /// Builds a body with signed chunks, and signed trailers if there are any.
     fn signed(chunks: &[&[u8]], trailers: &str) -> Vec<u8> {
         let key = ChunkSigner::new(SECRET, DATE, SCOPE, SEED);
         let sign = |text: String| hex::encode(key.key().sign(text.as_bytes()));

@@ -34,38 +34,37 @@ use tenfour_ops::audit::buckets::DELIVERY_INTERVAL;
 use tenfour_ops::counters::{Counters, RequestCounters};
 use tenfour_ops::trace::Tracer;
 
-/// Connections at once, unless said otherwise.
+/// Default maximum number of concurrent connections.
 pub const CONNECTIONS_DEFAULT: usize = 1024;
 
-/// How S3 is served.
+/// Configuration of the S3 HTTP server.
 #[derive(Debug, Clone)]
 pub struct HttpConfig {
-    /// Where to listen; 127.0.0.1:9000 by default.
+    /// Listen address; 127.0.0.1:9000 by default.
     pub listen: SocketAddr,
     /// The region that signatures must name; `us-east-1` by default.
     pub region: String,
-    /// The domain below which a bucket's name may stand in `Host`. Without it, and under all other names, buckets are named in the path only,
-    /// and a host that begins with a bucket's name is refused.
+    /// Base domain for virtual-hosted requests. Without it, and for all other host names, only path-style requests work, and a host that begins with a bucket's name is rejected.
     pub domain: Option<String>,
-    /// Where signatures of version 2 are taken; in presigned URLs and forms only, by default.
+    /// Where SigV2 is accepted; by default, only in presigned URLs and forms.
     pub sigv2: SigV2,
-    /// Connections at once; 1,024 by default. When there are so many, idle ones end for those who come.
+    /// Maximum number of concurrent connections; 1,024 by default. At the limit, idle connections are closed to admit new ones.
     pub connections_max: usize,
-    /// How long running requests may take to finish after a stop; 20 s by default. Who comes meanwhile is served, too, for most of that time.
+    /// Time allowed for in-flight requests to finish at shutdown; 20 s by default. New requests are still served for most of that time.
     pub shutdown_timeout: Duration,
-    /// The files for TLS; without them, plain HTTP is served.
+    /// TLS certificate and key. Without them, plain HTTP is served.
     pub tls: Option<TlsFiles>,
-    /// Load balancers that say who their clients are; none by default.
+    /// Load balancers that are trusted to report client addresses; none by default.
     pub proxies: Proxies,
-    /// Bodies that go by RDMA; none by default.
+    /// RDMA transfers requested through HTTP headers; disabled by default.
     pub tokens: TokenConfig,
-    /// Where requests are logged; nowhere by default.
+    /// The audit log; disabled by default.
     pub audit: AuditLog,
-    /// Where requests are counted; for themselves by default.
+    /// Request counters; not shared by default.
     pub requests: Arc<RequestCounters>,
-    /// What traces some of them; nothing by default.
+    /// Traces a sample of requests; disabled by default.
     pub tracer: Tracer,
-    /// What is gathered of the logs of buckets is stored so often; every 5 minutes by default.
+    /// Interval at which buffered bucket logs are stored; 5 minutes by default.
     pub bucket_log_interval: Duration,
 }
 

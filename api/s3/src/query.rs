@@ -2,12 +2,12 @@
 
 pub use tenfour_outbound::percent::{percent_decode, percent_encode};
 
-/// The names and values of a query, decoded.
+/// The decoded parameters of a query string.
 #[derive(Default)]
 pub struct Query(Vec<(String, String)>);
 
 impl Query {
-    /// Reads it; `None` when it is malformed.
+    /// Parses a query string, or returns `None` if it is malformed.
     pub fn parse(query: Option<&str>) -> Option<Self> {
         let pairs = query.unwrap_or_default().split('&').filter(|pair| !pair.is_empty());
         let decode = |text: &str| percent_decode(text, true);
@@ -18,34 +18,32 @@ impl Query {
         pairs.map(pair).collect::<Option<_>>().map(Self)
     }
 
-    /// The value of a name, the first one.
+    /// Returns the first value of a parameter.
     pub fn get(&self, name: &str) -> Option<&str> {
         self.0.iter().find(|(known, _)| known == name).map(|(_, value)| value.as_str())
     }
 
-    /// Whether the name is there.
     pub fn has(&self, name: &str) -> bool {
         self.get(name).is_some()
     }
 
-    /// The names and values, in their order.
+    /// Returns the names and values in their original order.
     pub fn pairs(&self) -> impl Iterator<Item = (&str, &str)> {
         self.0.iter().map(|(name, value)| (name.as_str(), value.as_str()))
     }
 
-    /// How many names are there.
+    /// Returns the number of parameters.
     pub fn count(&self) -> usize {
         self.0.len()
     }
 
-    /// Whether a name is there twice.
+    /// Whether any parameter occurs more than once.
     pub fn has_duplicates(&self) -> bool {
         let mut names: Vec<&str> = self.0.iter().map(|(name, _)| name.as_str()).collect();
         names.sort_unstable();
         names.windows(2).any(|pair| matches!(pair, [a, b] if a == b))
     }
 
-    /// Whether one of the names is there.
     pub fn has_any(&self, names: &[&str]) -> bool {
         names.iter().any(|name| self.has(name))
     }

@@ -1,4 +1,4 @@
-//! AES-256-GCM by itself, on one core: the packages of a stripe, and what `openssl speed` says.
+//! Single-core AES-256-GCM throughput, for the packages of a stripe and according to `openssl speed`.
 
 use anyhow::{Context, Result};
 use std::hint::black_box;
@@ -8,28 +8,28 @@ use tenfour_encryption::{DataKey, PACKAGE_BYTES, PLAIN_BYTES, plain_bytes};
 use tenfour_types::limits::STRIPE_DATA_BYTES_MAX;
 use tenfour_types::{Extent, LeaseId, MetaGroupId, StripeId};
 
-/// The object's bytes in a full stripe.
+/// Plaintext bytes in a full stripe.
 const STRIPE_BYTES: usize = plain_bytes(STRIPE_DATA_BYTES_MAX);
 const STRIPE: StripeId = StripeId { meta_group: MetaGroupId(1), lease: LeaseId(1), counter: 1 };
 const SLICE: Duration = Duration::from_millis(250);
 
-/// Bytes a second.
+/// Throughput in bytes per second.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Rates {
     pub(super) encrypt: f64,
     pub(super) decrypt: f64,
-    /// `None` without the program `openssl`.
+    /// `None` if `openssl` is not installed.
     pub(super) openssl: Option<f64>,
 }
 
 impl Rates {
-    /// Keeps a core busy for a second and a half.
+    /// Takes about 1.5 s on one core.
     pub(super) fn measure() -> Result<Self> {
         Ok(Self { encrypt: encrypt()?, decrypt: decrypt()?, openssl: openssl() })
     }
 }
 
-/// Runs `stripe`, which goes through a whole stripe's bytes, for a while.
+/// Calls `stripe`, which processes one full stripe, repeatedly for `SLICE`, and returns bytes per second.
 fn rate(mut stripe: impl FnMut() -> Result<()>) -> Result<f64> {
     let (started, mut bytes) = (Instant::now(), 0);
     while started.elapsed() < SLICE {
@@ -39,7 +39,7 @@ fn rate(mut stripe: impl FnMut() -> Result<()>) -> Result<f64> {
     Ok(bytes as f64 / started.elapsed().as_secs_f64())
 }
 
-/// From where a package was received into its place in a stripe, as a PUT does.
+/// Encrypts from a receive buffer into a stripe, as a PUT does.
 fn encrypt() -> Result<f64> {
     let (key, plain) = (DataKey::random(), vec![7; PLAIN_BYTES]);
     let mut stripe = vec![1; STRIPE_DATA_BYTES_MAX];
@@ -54,7 +54,7 @@ fn encrypt() -> Result<f64> {
     })
 }
 
-/// Out of a stripe that was gathered, as a GET does.
+/// Decrypts from a gathered stripe, as a GET does.
 fn decrypt() -> Result<f64> {
     let key = DataKey::random();
     let stripe = key.sealer(STRIPE, 0).seal_all(&vec![7; STRIPE_BYTES]);
@@ -72,7 +72,7 @@ fn decrypt() -> Result<f64> {
     })
 }
 
-/// Bytes in a second of CPU, in its largest blocks.
+/// Returns OpenSSL's bytes per CPU second, at its largest block size.
 fn openssl() -> Option<f64> {
     let arguments = ["speed", "-mr", "-seconds", "1", "-bytes", "16384", "-evp", "aes-256-gcm"];
     let output = Command::new("openssl").args(arguments).output().ok()?;

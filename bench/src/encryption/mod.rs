@@ -1,7 +1,6 @@
-//! `tenfour bench encryption`: the CPU that SSE-S3 adds to a PUT and a GET, beside what `openssl speed` needs for as many bytes.
+//! `tenfour bench encryption`: measures the CPU time that SSE-S3 adds to a PUT and a GET, and compares it with `openssl speed` for the same number of bytes.
 //!
-//! Two buckets differ in their default encryption alone. In each round they take turns with OpenSSL, so that what else the machine does hits all
-//! three alike; the figures are medians over the rounds, and differences and ratios are taken within a round.
+//! It uses two buckets that differ only in their default encryption. Each round measures both and OpenSSL in turn, so that background load affects all three alike. Results are medians over the rounds; differences and ratios are computed within a round.
 
 mod cipher;
 mod report;
@@ -20,9 +19,9 @@ use tenfour_client::S3;
 use tenfour_report::units::ByteSize;
 use tenfour_types::WireEncryption;
 
-/// How long a bucket is loaded at a time: CPU time is counted in ticks of 10 ms.
+/// Duration of each load on a bucket. Must be well above the 10 ms resolution of CPU times.
 const SLICE: Duration = Duration::from_secs(1);
-/// What a bucket holds in the end, at most.
+/// Maximum amount of data left in each bucket.
 const STORED_BYTES_MAX: ByteSize = ByteSize::mib(1024);
 const SSE: &str = "x-amz-server-side-encryption";
 const DEFAULT_ENCRYPTION_XML: &str = "<ServerSideEncryptionConfiguration><Rule><ApplyServerSideEncryptionByDefault>\
@@ -47,20 +46,19 @@ pub struct EncryptionArguments {
     json: Option<PathBuf>,
 }
 
-/// The load of one bucket over one transport.
+/// The load on one bucket over one transport.
 struct Load {
     objects: ObjectSet,
     workers: Vec<Worker>,
 }
 
-/// One operation over one transport: what it took in each round, in plain text and encrypted.
+/// Measurements of one operation over one transport: a plaintext and an encrypted one per round.
 struct Row {
     operation: Operation,
     over: String,
     rounds: Vec<[Measurement; 2]>,
 }
 
-/// Measures and prints.
 pub async fn run(arguments: EncryptionArguments) -> Result<()> {
     let (min, max) = (ByteSize(1), ByteSize::mib(1024));
     if !(min..=max).contains(&arguments.size) {
@@ -119,7 +117,7 @@ async fn ensure_unencrypted(plain: &S3) -> Result<()> {
     Ok(())
 }
 
-/// HTTP, and those of RDMA that were named.
+/// Returns HTTP and the requested RDMA transports.
 async fn transports(gateway: &TargetGateway, arguments: &EncryptionArguments) -> Result<Vec<Transport>> {
     let mut transports = vec![Transport::http(gateway.bucket().await?)];
     let memory = (arguments.concurrency.into(), arguments.size.as_usize());
@@ -130,7 +128,7 @@ async fn transports(gateway: &TargetGateway, arguments: &EncryptionArguments) ->
     Ok(transports)
 }
 
-/// Loads both; each is the first in every other round.
+/// Runs both loads, alternating between rounds which one runs first.
 async fn run_alternating(
     [plain, encrypted]: &mut [Load; 2],
     operation: Operation,
@@ -145,7 +143,7 @@ async fn run_alternating(
 }
 
 impl Load {
-    /// With connections, memory and objects.
+    /// Creates a load, and runs PUTs once to set up connections, memory and objects.
     async fn warm(transport: &Transport, arguments: &EncryptionArguments) -> Result<Self> {
         let objects = ObjectSet::new(format!("bench/encryption/{}", arguments.size), arguments.size);
         let objects = objects.limited_to(STORED_BYTES_MAX);

@@ -1,4 +1,4 @@
-//! What `tenfour bench encryption` found, as a table and as JSON.
+//! Results of `tenfour bench encryption`, as a table and as JSON.
 
 use super::Row;
 use super::cipher::Rates;
@@ -8,18 +8,18 @@ use serde::Serialize;
 use tenfour_daemon::table;
 use tenfour_report::units::ByteSize;
 
-/// Medians over the rounds. What needs OpenSSL is `None` without it.
+/// Medians over the rounds. Values that depend on OpenSSL are `None` if it is not installed.
 #[derive(Serialize)]
 pub(super) struct Report {
     object_bytes: u64,
-    /// Of one core.
+    /// Single-core throughput.
     encrypt_gb_per_s: f64,
     decrypt_gb_per_s: f64,
     openssl_gb_per_s: Option<f64>,
     rows: Vec<Line>,
 }
 
-/// Times are CPU of the gateway for one operation.
+/// One row of the report. Times are gateway CPU time per operation.
 #[derive(Serialize)]
 struct Line {
     operation: &'static str,
@@ -29,7 +29,7 @@ struct Line {
     plain_ms: f64,
     encrypted_ms: f64,
     added_ms: f64,
-    /// Between these lies half of the rounds.
+    /// First and third quartile over the rounds.
     added_ms_quartiles: [f64; 2],
     openssl_ms: Option<f64>,
     added_by_openssl: Option<f64>,
@@ -120,7 +120,7 @@ impl Line {
     }
 }
 
-/// Nodes and metadata do the same for both, and would only add their noise.
+/// Returns the gateway's CPU time per operation. Nodes and metadata replicas do the same work for both buckets, and would only add noise.
 fn cpu_ms(measured: &Measurement) -> f64 {
     let seconds = measured.cpu.get(GATEWAY_ROLE).copied().unwrap_or_else(|| measured.cpu_seconds());
     seconds * 1e3 / measured.operations().max(1) as f64
@@ -130,7 +130,7 @@ fn median(values: impl Iterator<Item = f64>) -> f64 {
     quantile(values, 0.5)
 }
 
-/// Between the two nearest values, where it is none of them.
+/// Interpolates linearly between the two nearest values.
 fn quantile(values: impl Iterator<Item = f64>, share: f64) -> f64 {
     let mut values: Vec<f64> = values.collect();
     values.sort_by(f64::total_cmp);
@@ -145,7 +145,7 @@ mod tests {
     use super::*;
     use crate::load::Operation;
 
-    /// Four operations in a second, for each of which the gateway took so long.
+    /// Builds a measurement of four operations in one second, each costing `gateway_ms` of gateway CPU time.
     fn measured(gateway_ms: f64) -> Measurement {
         let mut measured = Measurement::empty().unwrap();
         measured.seconds = 1.0;
@@ -156,7 +156,7 @@ mod tests {
 
     #[test]
     fn differences_and_ratios_are_taken_within_a_round() {
-        // The machine is twice as slow in the second round, and something disturbs the plain load of the third.
+        // The machine is twice as slow in the second round, and the plaintext load is disturbed in the third.
         let rounds = [(125.0, 250.0), (250.0, 500.0), (500.0, 250.0)];
         let rounds = rounds.map(|(plain, encrypted)| [measured(plain), measured(encrypted)]);
         let row = Row { operation: Operation::Put, over: "http".into(), rounds: rounds.into() };

@@ -1,18 +1,16 @@
-//! A core for each end: two processes that poll must not share one, and a scheduler that has both on the same core for a moment
-//! makes each wait for the other's whole polling time.
+//! Pins each end of the benchmark to its own core. If two polling processes share a core, even briefly, each waits for the other's entire spin time.
 
 use anyhow::Result;
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 
-/// The cores of the two ends; those that this thread had before come back when it is dropped.
+/// Restores this thread's previous CPU affinity when dropped.
 pub(super) struct Pinned {
     previous: CpuSet,
-    /// The peer's.
     pub(super) peer_core: usize,
 }
 
 impl Pinned {
-    /// Binds this thread to the first core that it may use; `None` when there is no second one.
+    /// Pins this thread to its first allowed core. Returns `None` if there is no second core for the peer.
     pub(super) fn pin() -> Result<Option<Self>> {
         let previous = sched_getaffinity(None)?;
         let mut usable = (0..CpuSet::MAX_CPU).filter(|cpu| previous.is_set(*cpu));
@@ -24,12 +22,12 @@ impl Pinned {
 
 impl Drop for Pinned {
     fn drop(&mut self) {
-        // It stays bound: slower, not wrong.
+        // On failure the thread stays pinned, which only affects performance.
         let _ = sched_setaffinity(None, &self.previous);
     }
 }
 
-/// Binds this thread to a core.
+/// Pins this thread to a core.
 pub(super) fn bind(cpu: usize) -> Result<()> {
     let mut only = CpuSet::new();
     only.set(cpu);

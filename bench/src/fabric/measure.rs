@@ -1,4 +1,4 @@
-//! The measuring end of `tenfour bench fabric`: starts the peer, and the clock.
+//! The measuring side of `tenfour bench fabric`: starts the peer process and times the operations.
 
 use super::cores::Pinned;
 use super::peer::{GRANT_TTL, KEY_VARIABLE, REMOTE_BYTES, decode, encode, region};
@@ -17,11 +17,11 @@ use tenfour_types::{Scaled, WireEncryption};
 use tokio::process::{Child, Command};
 use tokio::time::timeout;
 
-/// The peer connects, and ends, within so long.
+/// Timeout for the peer to connect, and to exit.
 const PEER_TIMEOUT: Duration = Duration::from_secs(10);
-/// Rounds before the measurement.
+/// Untimed operations before each measurement.
 const WARM_UP_ROUNDS: usize = 200;
-/// The clock of a rate is looked at after so many operations.
+/// Operations between clock reads when measuring throughput.
 const CLOCK_CHECK_EVERY: usize = 32;
 
 /// One row of the table.
@@ -33,7 +33,7 @@ pub(super) struct Measurement {
     pub(super) size: ByteSize,
     pub(super) latency_ns: Histogram<u64>,
     cpu_seconds: f64,
-    /// Operations a second with many outstanding.
+    /// Operations per second, with many in flight.
     pub(super) rate: Option<f64>,
 }
 
@@ -47,7 +47,7 @@ impl Measurement {
     }
 }
 
-/// Everything there is to measure over one transport in one mode.
+/// Runs all measurements for one transport and mode.
 pub(super) async fn run(config: RunConfig) -> Result<Vec<Measurement>> {
     let mut bench = Bench::start(config).await?;
     let mut rows = Vec::new();
@@ -69,9 +69,9 @@ struct Bench {
     connection: Connection,
     child: Child,
     source: Frozen,
-    /// The peer's region that we may write to, and the one that we may read.
+    /// The peer's writable and readable regions.
     regions: (Remote, Remote),
-    /// What the peer writes to.
+    /// The region that the peer writes to.
     _local_region: Grant<Open>,
     _dir: tempfile::TempDir,
     _pinned: Option<Pinned>,
@@ -137,14 +137,14 @@ impl Bench {
         Ok(Measurement { provider, encryption, mode, kind, size, latency_ns, cpu_seconds, rate })
     }
 
-    /// Of both ends.
+    /// Returns the combined CPU time of both processes.
     fn cpu_seconds(&self) -> Result<f64> {
         let peer = self.child.id().context("the peer process has exited")?;
         Ok(cpu_seconds(std::process::id())? + cpu_seconds(peer)?)
     }
 }
 
-/// Operations a second with many outstanding.
+/// Measures operations per second, with many in flight.
 async fn rate(duration: Duration, driver: &mut Driver) -> Result<f64> {
     let started = Instant::now();
     let mut operations = 0;

@@ -1,9 +1,6 @@
-//! `tenfour bench fabric`: what the fabric costs between two processes of this machine, without any object store on it.
+//! `tenfour bench fabric`: measures the fabric alone, between two processes on this machine.
 //!
-//! The other process is this program again ([`peer`]). Each operation is measured one at a time for its latency, and with many
-//! outstanding for its rate, at each size, over each transport, over `tcp` in plain text and encrypted; event-driven, as servers run, and polling busily, where a
-//! transport can; then each end is bound to a core of its own.
-//! Latencies are of this process's clock alone: of ping-pongs, half of the round trip.
+//! The second process is this same binary ([`peer`]). Each operation is run one at a time to measure latency, and with many outstanding to measure throughput, at each size and over each transport (`tcp` both plaintext and encrypted). Runs are event-driven, as in the servers, and also busy-polling where the transport supports it, with each end pinned to its own core. All latencies come from this process's clock; for ping-pongs they are half the round trip.
 
 mod cores;
 mod measure;
@@ -24,9 +21,9 @@ use tenfour_rdma::{ClusterKey, Domain, DomainConfig, Endpoint, Provider};
 use tenfour_report::units::ByteSize;
 use tenfour_types::WireEncryption;
 
-/// Registered memory of each end: regions, buffers of READs, granted buffers.
+/// Size of each end's registered memory pool, which holds the regions, READ buffers and granted buffers.
 const POOL_BYTES: usize = 64 << 20;
-/// Largest size: what the regions hold, bytes.
+/// Maximum operation size in bytes, which is also the size of each region.
 const SIZE_MAX: u64 = 1 << 20;
 
 /// Options of `tenfour bench fabric`.
@@ -55,12 +52,12 @@ pub struct FabricBenchArguments {
     json: Option<PathBuf>,
 }
 
-/// How an end waits.
+/// How an end waits for completions.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Mode {
-    /// Sleeps until it is woken.
+    /// Sleeps until woken.
     Event,
-    /// Polls so long before it sleeps.
+    /// Busy-polls for this long before sleeping.
     Busy(Duration),
 }
 
@@ -80,7 +77,7 @@ impl Mode {
     }
 }
 
-/// One transport in one mode.
+/// Parameters for measuring one transport in one mode.
 #[derive(Clone, Debug)]
 struct RunConfig {
     provider: Provider,
@@ -92,7 +89,6 @@ struct RunConfig {
     depth: usize,
 }
 
-/// Measures and prints.
 pub async fn run(arguments: FabricBenchArguments) -> Result<()> {
     let providers = providers(&arguments)?;
     if let Some(size) = arguments.sizes.iter().find(|size| !(1..=SIZE_MAX).contains(&size.0)) {
@@ -110,7 +106,7 @@ pub async fn run(arguments: FabricBenchArguments) -> Result<()> {
                 address: arguments.address,
                 depth: usize::from(arguments.depth),
             };
-            // Not on the thread's root future: that one is polled less readily than tasks are.
+            // Spawn a task, because the runtime polls its root future less promptly than tasks.
             let measured = tokio::spawn(measure::run(config)).await?;
             let name = name(provider, encryption);
             rows.extend(measured.with_context(|| format!("{name}, {}", mode.name()))?);
@@ -126,7 +122,7 @@ pub async fn run(arguments: FabricBenchArguments) -> Result<()> {
     Ok(())
 }
 
-/// Those that were named, which must be there, or all that are.
+/// Returns the providers given by `--fabric`, which must be available, or else all available ones.
 fn providers(arguments: &FabricBenchArguments) -> Result<Vec<Provider>> {
     if !arguments.fabric.is_empty() {
         for provider in &arguments.fabric {
@@ -136,7 +132,7 @@ fn providers(arguments: &FabricBenchArguments) -> Result<Vec<Provider>> {
     }
     let mut available = vec![Provider::Shm, Provider::Tcp];
     match Provider::Verbs.available() {
-        // A device has addresses of its own: without one being named there is nothing to listen at.
+        // An RDMA device has its own addresses, so it cannot listen on the default loopback address.
         Ok(()) if arguments.address.is_loopback() => {
             eprintln!("skipping verbs: pass an address of the RDMA device with --address");
         }
@@ -146,7 +142,7 @@ fn providers(arguments: &FabricBenchArguments) -> Result<Vec<Provider>> {
     Ok(available)
 }
 
-/// What the table calls it.
+/// Returns the transport's label in the results table.
 fn name(provider: Provider, encryption: WireEncryption) -> String {
     match encryption {
         WireEncryption::Always => format!("{provider}, encrypted"),
@@ -154,7 +150,7 @@ fn name(provider: Provider, encryption: WireEncryption) -> String {
     }
 }
 
-/// All that is measured of a transport.
+/// Returns the combinations of encryption and mode to measure for `provider`.
 fn variants(provider: Provider, spin_us: u64) -> Vec<(WireEncryption, Mode)> {
     let encryptions: &[WireEncryption] = match provider {
         Provider::Tcp => &[WireEncryption::Never, WireEncryption::Always],
@@ -164,7 +160,7 @@ fn variants(provider: Provider, spin_us: u64) -> Vec<(WireEncryption, Mode)> {
     encryptions.iter().flat_map(|encryption| modes.iter().map(|mode| (*encryption, *mode))).collect()
 }
 
-/// A transport over the kernel's sockets sleeps in the kernel; and two that poll need a core each.
+/// Returns the modes to measure. TCP always blocks in the kernel, and busy-polling needs a core for each end.
 fn modes(provider: Provider, spin_us: u64) -> Vec<Mode> {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     let busy = Mode::Busy(Duration::from_micros(spin_us));

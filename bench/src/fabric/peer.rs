@@ -1,4 +1,4 @@
-//! The other end of `tenfour bench fabric`: answers immediates by immediates, messages by messages, and grants what it is asked for.
+//! The peer process of `tenfour bench fabric`: echoes immediates and messages, and grants memory on request.
 //!
 //! ```text
 //! both, once     address (8), bytes (4), key (8) of what the other may WRITE to; the peer adds what it may READ
@@ -16,14 +16,14 @@ use tenfour_rdma::{
 };
 use tenfour_types::WireEncryption;
 
-/// The variable in which the peer is told the key of the two.
+/// Environment variable that passes the shared key to the peer.
 pub(super) const KEY_VARIABLE: &str = "TENFOUR_BENCH_KEY";
 /// Longer than any measurement.
 pub(super) const GRANT_TTL: Duration = Duration::from_secs(24 * 3600);
 pub(super) const PING: u8 = 0;
 pub(super) const NO_REPLY: u8 = 1;
 pub(super) const GRANT_REQUEST: u8 = 2;
-/// Bytes of an encoded remote range.
+/// Encoded size of a `Remote`.
 pub(super) const REMOTE_BYTES: usize = 20;
 
 /// Options of the hidden command `bench fabric-peer`.
@@ -40,7 +40,7 @@ pub struct PeerArguments {
     cpu: Option<usize>,
 }
 
-/// Connects, and answers until the other end closes.
+/// Connects, and serves requests until the other end closes the connection.
 pub async fn run(arguments: PeerArguments) -> Result<()> {
     tokio::spawn(serve(arguments)).await?
 }
@@ -49,7 +49,7 @@ async fn serve(arguments: PeerArguments) -> Result<()> {
     arguments.cpu.map(super::cores::bind).transpose()?;
     let at: Endpoint = arguments.at.parse()?;
     let key = std::env::var(KEY_VARIABLE).with_context(|| format!("{KEY_VARIABLE} is not set"))?;
-    // The measuring end says whether it is encrypted.
+    // The measuring end decides whether the connection is encrypted.
     let (spin, encryption) = (Duration::from_micros(arguments.spin_us), WireEncryption::Auto);
     let domain = open(at.provider(), spin, ClusterKey::from_hex(&key)?, encryption)?;
     let connection = domain.connect(&at, ConnectOptions::default()).await?;
@@ -74,9 +74,9 @@ struct Peer {
     domain: Domain,
     connection: Connection,
     source: Frozen,
-    /// What we may write to.
+    /// The remote range that this peer may write to.
     to: Remote,
-    /// What was asked for and is to be filled.
+    /// The outstanding grant, which the other end has requested but not yet filled.
     granted: Option<Grant>,
 }
 
@@ -112,7 +112,7 @@ impl Peer {
     }
 }
 
-/// Memory for the largest operation, resident.
+/// Leases a buffer for the largest operation, and touches it so that its pages are resident.
 pub(super) async fn region(domain: &Domain) -> Result<tenfour_rdma::Buffer> {
     let mut buffer = domain.pool().lease(SIZE_MAX as usize).await?;
     buffer.fill(0x5a);

@@ -1,4 +1,4 @@
-//! One operation of `tenfour bench fabric`, done one at a time or with many outstanding.
+//! Drives one kind of operation for `tenfour bench fabric`, either one at a time or with many outstanding.
 
 use super::peer::{GRANT_REQUEST, NO_REPLY, PING, decode};
 use super::{ByteSize, RunConfig};
@@ -7,18 +7,17 @@ use bytes::Bytes;
 use std::collections::VecDeque;
 use tenfour_rdma::{Buffer, Completion, Connection, Domain, Frozen, MESSAGE_BYTES_MAX, Received, Remote};
 
-/// What is measured.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum OperationKind {
     /// A WRITE and its completion.
     Write,
-    /// A WRITE with immediate, answered by one.
+    /// A ping-pong of WRITEs with immediate.
     WriteWithImmediate,
     /// A READ and its completion.
     Read,
-    /// A message, answered by one.
+    /// A ping-pong of messages.
     Send,
-    /// Asking for a grant, filling it, and hearing that it was sealed.
+    /// Requesting a grant, filling it, and receiving confirmation that it was sealed.
     Grant,
 }
 
@@ -36,7 +35,7 @@ impl OperationKind {
         }
     }
 
-    /// Operations one after the other of which one sample is made: two of a ping-pong.
+    /// Number of sequential operations in one latency sample: two for a ping-pong.
     pub(super) fn per_sample(self) -> u64 {
         match self {
             Self::WriteWithImmediate | Self::Send => 2,
@@ -53,7 +52,7 @@ impl OperationKind {
     }
 }
 
-/// One operation at one size, with what it needs.
+/// Runs one kind of operation at one size, and owns its buffers and messages.
 pub(super) struct Driver {
     kind: OperationKind,
     depth: usize,
@@ -104,7 +103,7 @@ impl Driver {
         })
     }
 
-    /// One, to its end.
+    /// Runs one operation to completion.
     pub(super) async fn run_one(&mut self) -> Result<()> {
         let connection = &self.connection;
         match self.kind {
@@ -143,7 +142,7 @@ impl Driver {
         }
     }
 
-    /// One more, when fewer than the depth are outstanding.
+    /// Posts another operation, first waiting until fewer than `depth` are outstanding.
     pub(super) async fn post(&mut self) -> Result<()> {
         if self.kind == OperationKind::Read {
             let buffer = match self.buffers.pop() {
@@ -166,7 +165,7 @@ impl Driver {
         Ok(())
     }
 
-    /// Until nothing is outstanding.
+    /// Waits for all outstanding operations.
     pub(super) async fn drain(&mut self) -> Result<()> {
         while let Some(oldest) = self.posted.pop_front() {
             oldest.await?;

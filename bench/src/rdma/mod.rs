@@ -1,9 +1,6 @@
-//! `tenfour bench rdma`: GET and PUT over the native protocol, on every transport that a gateway serves it on, beside HTTP.
+//! `tenfour bench rdma`: compares GET and PUT over the native protocol, on every transport that a gateway serves, with HTTP.
 //!
-//! All ways store and read the same objects and take turns, a slice of the time each, so that what else the machine does hits them
-//! alike: the ratios within one run are what it is for. All ways do the same work: an object's bytes lie in memory before a PUT is
-//! timed, and a GET ends when they lie in memory and every one was compared, so that each way also reads what the others stored.
-//! Servers and clients wait for events; nothing polls busily.
+//! All transports store and read the same objects in alternating time slices, so that background load affects them equally; the ratios within one run are the meaningful result. All do the same work: an object's data is in memory before a PUT is timed, and a GET ends when the data is in memory and fully verified. Each transport therefore also reads what the others stored. Servers and clients are event-driven; nothing busy-polls.
 
 mod report;
 
@@ -19,9 +16,9 @@ use tenfour_rdma::Provider;
 use tenfour_report::units::ByteSize;
 use tenfour_types::WireEncryption;
 
-/// Before a measurement, each way runs for so long without one.
+/// Unmeasured run time of each transport before a measurement.
 const WARM_UP: Duration = Duration::from_millis(200);
-/// Shortest slice: CPU time is counted in ticks of 10 ms.
+/// Minimum duration of a slice, because CPU time is counted in ticks of 10 ms.
 const SLICE_MIN: Duration = Duration::from_millis(500);
 
 /// Options of `tenfour bench rdma`.
@@ -46,18 +43,17 @@ pub struct RdmaArguments {
     json: Option<PathBuf>,
 }
 
-/// One line of the table.
+/// One row of the results table.
 struct Row {
     over: String,
     operation: Operation,
     size: ByteSize,
     concurrency: usize,
     measured: Measurement,
-    /// What the gateways counted meanwhile.
+    /// Increase of the gateways' counters during the measurement.
     counters: Counters,
 }
 
-/// Measures and prints.
 pub async fn run(arguments: RdmaArguments) -> Result<()> {
     let largest = ByteSize::mib(64);
     if let Some(size) = arguments.sizes.iter().find(|size| **size > largest) {
@@ -100,14 +96,14 @@ pub async fn run(arguments: RdmaArguments) -> Result<()> {
     }
 }
 
-/// HTTP, and every transport that was named, which must be there, or all that are.
+/// Returns HTTP plus the transports given by `--fabric`, which must be reachable, or else all reachable ones.
 async fn transports(arguments: &RdmaArguments, gateway: &TargetGateway) -> Result<Vec<Transport>> {
     let mut transports = vec![Transport::http(gateway.bucket().await?)];
     let max_concurrency = arguments.concurrency.iter().copied().max().unwrap_or(1).max(1);
     let size = arguments.sizes.iter().max().copied().unwrap_or_default();
     for endpoint in &gateway.rdma {
         let before = transports.len();
-        // A gateway may have one of the two alone: an older version does not encrypt, and others refuse plain text.
+        // A gateway may support only one of the two: older versions do not encrypt, and others reject plaintext.
         let encryptions = match endpoint.provider() {
             Provider::Tcp => &[WireEncryption::Never, WireEncryption::Always][..],
             Provider::Shm | Provider::Verbs => &[WireEncryption::Auto],
@@ -173,8 +169,7 @@ impl Bench<'_> {
     }
 }
 
-/// The order of a round, so that over the rounds nobody always comes first, nor always after the same one: each order is followed by
-/// its reverse.
+/// Returns the order of the transports in a round. Each order is followed by its reverse, so that no transport always runs first, or always after the same other one.
 fn round_order(round: usize, count: usize) -> Vec<usize> {
     let order = (0..count).map(|turn| (round / 2 + turn) % count);
     if round.is_multiple_of(2) { order.collect() } else { order.rev().collect() }
@@ -185,17 +180,17 @@ impl Row {
         self.over == HTTP
     }
 
-    /// Whether it measures the same as another, perhaps over another way.
+    /// Whether `other` measures the same workload, possibly over another transport.
     fn is_same_case(&self, other: &Self) -> bool {
         (self.operation, self.size, self.concurrency) == (other.operation, other.size, other.concurrency)
     }
 
-    /// Microseconds for each operation.
+    /// Converts a total in seconds to microseconds per operation.
     fn us_per_op(&self, seconds: f64) -> f64 {
         seconds * 1e6 / self.measured.operations().max(1) as f64
     }
 
-    /// CPU of the servers of a role for each operation, microseconds.
+    /// CPU microseconds per operation of the servers with this role.
     fn role_us(&self, role: &str) -> f64 {
         self.us_per_op(self.measured.cpu.get(role).copied().unwrap_or(0.0))
     }
@@ -204,18 +199,17 @@ impl Row {
         self.us_per_op(self.measured.client_cpu_seconds)
     }
 
-    /// GETs whose bytes the gateways had in memory, of a hundred.
+    /// Percentage of GETs served from the gateways' cache.
     fn cached_percent(&self) -> Option<f64> {
         let hits = *self.counters.get("cache_hits").filter(|_| self.operation == Operation::Get)?;
         Some(hits as f64 * 100.0 / self.measured.operations().max(1) as f64)
     }
 
-    /// CPU of the gateways for each operation, where they are told from other servers.
+    /// Gateway CPU microseconds per operation, if gateways are measured separately from other servers.
     fn gateway_us(&self) -> Option<f64> {
         self.measured.cpu.contains_key(GATEWAY_ROLE).then(|| self.role_us(GATEWAY_ROLE))
     }
 
-    /// Of the client and of what it speaks with.
     fn client_and_gateway_us(&self) -> Option<f64> {
         Some(self.client_us() + self.gateway_us()?)
     }

@@ -1,4 +1,4 @@
-//! The tables of `tenfour bench rdma`, and its JSON.
+//! Table and JSON output of `tenfour bench rdma`.
 
 use super::{GATEWAY_ROLE, Operation, Row};
 use crate::processes::{Processes, SERVER_ROLE};
@@ -8,7 +8,7 @@ use tenfour_daemon::report::counters::{self, StageUsage};
 use tenfour_daemon::table;
 use tenfour_types::limits::STRIPE_DATA_BYTES_MAX;
 
-/// Columns that say what a row is about.
+/// Columns that identify a row.
 const LABEL_COLUMNS: [&str; 4] = ["operation", "size", "in flight", "over"];
 
 pub(super) fn print(rows: &[Row], processes: &Processes) {
@@ -87,18 +87,17 @@ fn print_ratios(rows: &[Row], processes: &Processes) {
     table::print(&header, &pairs.map(line).collect::<Vec<_>>());
 }
 
-/// Where the time of an operation goes, as far as the gateway counts. Its stages follow one another within a stripe: of objects of
-/// several stripes they overlap, and there is none.
+/// Breakdown of an operation's latency, from the gateway's stage counters. Available only for single-stripe objects, since the stages of multiple stripes overlap.
 struct Breakdown {
-    /// From the call to its return, as the client sees it, on average.
+    /// Mean latency seen by the client.
     mean_us: f64,
-    /// Reading the manifest, or committing it.
+    /// Time to read or commit the manifest.
     metadata_us: f64,
-    /// From the gateway's question to the nodes to their verified bytes or durable shards.
+    /// Time from the gateway's request to the nodes until the data is verified or the shards are durable.
     nodes_us: f64,
-    /// Into the stripe, with its checksums and parity. The gateway does not count the copy of a GET.
+    /// Time to copy into the stripe and compute checksums and parity. The gateway does not measure the copy for a GET.
     copy_us: Option<f64>,
-    /// What is left.
+    /// The remainder of `mean_us`.
     rest_us: f64,
 }
 
@@ -109,7 +108,7 @@ impl Breakdown {
             return None;
         }
         let sum = |names: &[&str], of: fn(&StageUsage) -> f64| {
-            // Not `sum()`, which makes -0 of no stage.
+            // Avoid `sum()`, which returns -0.0 for an empty iterator.
             row.us_per_op(
                 stages.iter().filter(|stage| names.contains(&stage.name)).map(of).fold(0.0, f64::add),
             )
@@ -117,7 +116,7 @@ impl Breakdown {
         let wall = |name: &str| sum(&[name], |stage| stage.wall_seconds);
         let mean_us = row.measured.latency_ns.mean() / 1e3;
         let (metadata_us, nodes_us, copy_us) = match row.operation {
-            // Not the waiting for the client's bytes, which is no copying.
+            // Use busy time, to exclude waiting for the client's data.
             Operation::Put => {
                 let copy_us = sum(&["receive", "encode"], |stage| stage.busy_seconds);
                 (wall("commit"), wall("fanout"), Some(copy_us))

@@ -1,7 +1,6 @@
-//! How long a lost disk takes in clusters that nobody has at hand. Where its shards go, and which disks they are read from, is decided by the placement that
-//! real clusters use; what a byte costs is measured, or given.
+//! Estimates the time to rebuild a lost disk in clusters too large to test. The real placement code decides where shards move and which disks are read; per-byte costs are measured or given as options.
 //!
-//! The disks, links and cores do nothing else meanwhile, and the slowest of them is what one waits for.
+//! The model assumes that disks, links and cores are otherwise idle, and that the slowest of them determines the time.
 
 use anyhow::Result;
 use clap::{Args as _, Command, FromArgMatches as _};
@@ -14,7 +13,7 @@ use tenfour_report::units::ByteSize;
 use tenfour_types::limits::{DATA_SHARDS, TOTAL_SHARDS};
 use tenfour_types::{Level, NodeId, TargetId};
 
-/// Stripes of each placement group that are counted: enough to even out which ten shards are read.
+/// Stripes simulated per placement group: enough to average out the choice of ten source shards.
 const SAMPLE_STRIPES: usize = 26;
 
 /// Cluster sizes and hardware for the model.
@@ -52,17 +51,17 @@ pub(crate) struct ModelArguments {
     pub(super) cpu: f64,
 }
 
-/// What the busiest disk, link and node have to do, as parts of what was lost.
+/// Load on the busiest disk and link, as fractions of the lost data.
 #[derive(Clone, Copy, PartialEq, Debug, Default)]
 struct PeakLoad {
     read: f64,
     stored: f64,
     transferred: f64,
-    /// Nodes that compute.
+    /// Number of helper nodes that reconstruct shards.
     nodes: usize,
 }
 
-/// Hours that each would take alone.
+/// Hours that the rebuild would take if limited by each resource alone.
 #[derive(Clone, Copy, PartialEq, Debug)]
 struct Hours {
     reading: f64,
@@ -72,7 +71,7 @@ struct Hours {
 }
 
 impl Hours {
-    /// They work side by side.
+    /// The resources work in parallel, so the slowest determines the total.
     fn total(&self) -> f64 {
         self.reading.max(self.storing).max(self.links).max(self.cores)
     }
@@ -91,7 +90,7 @@ fn cluster(nodes: u32, disks: u32) -> ClusterMap {
     map
 }
 
-/// The first disk of such a cluster is lost.
+/// Simulates the loss of the first disk in a cluster of this size.
 fn simulate_disk_loss(nodes: u32, disks: u32, groups: Option<usize>) -> PeakLoad {
     let mut map = cluster(nodes, disks);
     map.groups =
@@ -114,7 +113,7 @@ fn simulate_disk_loss(nodes: u32, disks: u32, groups: Option<usize>) -> PeakLoad
         if let Some(home) = map.node_of(moved.to) {
             *into.entry(home).or_default() += slot;
         }
-        // Each of the others' nodes computes its part: one of the ten shards is its own.
+        // Each node with a surviving shard reconstructs an equal share; one of its ten inputs is local.
         let sources = others(moved.group);
         let part = slot / sources.len().max(1) as f64;
         for node in sources.iter().filter_map(|source| map.node_of(*source)) {
@@ -125,7 +124,7 @@ fn simulate_disk_loss(nodes: u32, disks: u32, groups: Option<usize>) -> PeakLoad
     }
     for moved in moves.iter().cycle().take(moves.len() * SAMPLE_STRIPES) {
         let mut sources = others(moved.group);
-        // The quickest are asked first: those that have the least to do.
+        // Repair prefers the fastest sources, modelled here as the least loaded.
         let done = |target: &TargetId| read.get(target).copied().unwrap_or_default();
         sources.sort_by(|a, b| done(a).total_cmp(&done(b)));
         for source in sources.into_iter().take(DATA_SHARDS) {
@@ -142,13 +141,12 @@ fn simulate_disk_loss(nodes: u32, disks: u32, groups: Option<usize>) -> PeakLoad
 }
 
 impl ModelArguments {
-    /// As it is without any option.
     pub(crate) fn with_defaults() -> Result<Self> {
         let options = Self::augment_args(Command::new("model").no_binary_name(true));
         Ok(Self::from_arg_matches(&options.try_get_matches_from::<_, &str>([])?)?)
     }
 
-    /// Hours until a lost disk is rebuilt in a cluster of so many nodes.
+    /// Returns the hours to rebuild a lost disk in a cluster of `nodes` nodes.
     pub(crate) fn rebuild_hours(&self, nodes: u32) -> f64 {
         self.hours(nodes).total()
     }
@@ -166,7 +164,7 @@ impl ModelArguments {
         }
     }
 
-    /// A table of the hours, and what they are spent with.
+    /// Prints the estimated hours, by resource.
     pub(super) fn print(&self) {
         let row = |&nodes: &u32| {
             let hours = self.hours(nodes);
@@ -202,7 +200,7 @@ mod tests {
     #[test]
     fn fourteen_nodes_rebuild_onto_sibling_disks_in_half_a_day() {
         let busiest = simulate_disk_loss(14, 12, None);
-        // All of it goes to the eleven others of its node, and is computed by the thirteen other nodes.
+        // All data moves to the node's eleven other disks, and is reconstructed by the thirteen other nodes.
         assert!((1.0 / 11.0..1.2 / 11.0).contains(&busiest.stored), "{busiest:?}");
         assert!((10.0 / 156.0..11.0 / 156.0).contains(&busiest.read), "{busiest:?}");
         assert!((0.99..1.01).contains(&busiest.transferred) && busiest.nodes == 13, "{busiest:?}");

@@ -1,7 +1,6 @@
-//! A cluster of more and more disks, each in a node of its own: group 0, its map, and what its leader does with what nodes say.
+//! Measures group 0, the cluster map and the leader's heartbeat handling as the number of disks grows.
 //!
-//! Nodes are made up: they register, beat and lose disks by the commands and messages of real ones. That each has a disk alone is the most that the map
-//! and the leader can be asked for by so many disks.
+//! Nodes are simulated: they register, send heartbeats and lose disks through the same commands and messages as real ones. Each has a single disk, which is the worst case for the map and the leader at a given disk count.
 
 use super::growth::{Growth, Measurement};
 use super::{ScaleRun, median};
@@ -20,20 +19,20 @@ use tenfour_types::shard_service::TargetStatus;
 use tenfour_types::{ClusterId, Epoch, GroupId, Level, NodeId, ShardIndex, TargetId};
 
 const INDEX_GROUPS: u16 = 2;
-/// Less does not count as less.
+/// Times below this are treated as noise.
 const NOISE_FLOOR_MS: f64 = 0.01;
-/// Commands that are timed one by one.
+/// Number of timed repetitions of a command.
 const REPEATS: usize = 9;
-/// Looks of the failure detector that are timed.
+/// Number of timed failure detector passes.
 const DETECTOR_RUNS: usize = 21;
-/// Nodes that fall silent: as many as every placement group can do without, so that the leader has to look at all groups.
+/// Number of nodes that stop sending heartbeats. Every placement group tolerates this many, so the leader has to check all groups.
 const SILENT_NODES: u32 = (TOTAL_SHARDS - DATA_SHARDS) as u32;
-/// After the leader's beginning: all have been heard of; the silent ones are down; they are to be taken out.
+/// Times since the leader started at which all nodes have reported, the silent ones are marked down, and they are marked out.
 const ALL_HEARD_AT: Duration = Duration::from_secs(1);
 const MARKED_DOWN_AT: Duration = Duration::from_secs(60);
 const MARKED_OUT_AT: Duration = Duration::from_secs(1200);
 
-/// What a cluster of so many disks costs.
+/// Measures a cluster with `disks` disks.
 pub(super) fn measure(run: &ScaleRun<'_>, dir: &Path, disks: u32) -> Result<Vec<Measurement>> {
     let mut group = ClusterGroup::open(dir)?;
     let cluster = ClusterId([7; 16]);
@@ -66,7 +65,7 @@ fn milliseconds(label: &str, elapsed: Duration) -> Measurement {
         .with_floor(NOISE_FLOOR_MS)
 }
 
-/// The median time of something that is done so often.
+/// Runs `work` `times` times and returns the median duration.
 fn median_time(times: usize, mut work: impl FnMut() -> Result<Duration>) -> Result<Duration> {
     let mut elapsed = (0..times).map(|_| work()).collect::<Result<Vec<_>>>()?;
     Ok(Duration::from_secs_f64(median(&mut elapsed)))
@@ -82,7 +81,7 @@ fn registration(node: u32) -> ClusterCommand {
     }
 }
 
-/// The map, as a node or gateway gets it that knows the one of an epoch, and how many bytes that takes.
+/// Returns the map sent to a node or gateway that has epoch `known`, and the size of the response in bytes.
 fn map_since(group: &ClusterGroup, known: Epoch) -> Result<(Arc<ClusterMap>, u64)> {
     let reply = group.query(ClusterQuery::Map { known })?;
     let ClusterResponse::Map(map) = reply.response else { bail!("unexpected response to a map query") };
@@ -100,7 +99,7 @@ fn send_heartbeat(group: &ClusterGroup, node: u32, after: Duration) -> Result<u6
         capacity_bytes,
         flushes: 1 << 20,
     };
-    // Of a disk that has worked for weeks.
+    // Histogram values typical of a disk that has run for weeks.
     let times =
         || HistogramSnapshot { counts: HistogramSnapshot::default().counts.map(|_| 1 << 20), nanos: 1 << 50 };
     let metrics =
@@ -116,7 +115,7 @@ fn send_heartbeat(group: &ClusterGroup, node: u32, after: Duration) -> Result<u6
     Ok(group.record_heartbeat(heartbeat, after)?)
 }
 
-/// What nodes tell, and what the leader does with it as long as all is well.
+/// Measures heartbeats and their processing by the leader in a healthy cluster.
 fn heartbeats(group: &ClusterGroup, disks: u32) -> Result<Vec<Measurement>> {
     let bytes = (0..disks).map(|node| send_heartbeat(group, node, ALL_HEARD_AT)).sum::<Result<u64>>()? as f64;
     let detector_time = median_time(DETECTOR_RUNS, || {
@@ -134,7 +133,7 @@ fn heartbeats(group: &ClusterGroup, disks: u32) -> Result<Vec<Measurement>> {
     ])
 }
 
-/// A disk is lost: its slots move, everybody hears of it, and those that rebuild it say so when they are done.
+/// Measures a disk loss: moving its slots, distributing the map changes, and recording the completed repairs.
 fn lost_disk(group: &mut ClusterGroup, before: &ClusterMap, disks: u32) -> Result<Vec<Measurement>> {
     let move_time = group.apply(&[ClusterCommand::PoisonTarget { target: TargetId(0) }])?;
     let refresh_time = group.refresh_view()?;
@@ -164,7 +163,7 @@ fn lost_disk(group: &mut ClusterGroup, before: &ClusterMap, disks: u32) -> Resul
     ])
 }
 
-/// A node comes: what the balancer computes before each step.
+/// Measures the balancer's computation for one step after a node is added.
 fn growth(group: &mut ClusterGroup, disks: u32) -> Result<Measurement> {
     group.apply(&[registration(disks), ClusterCommand::AdmitNodes { nodes: vec![NodeId(disks)] }])?;
     let (map, _) = map_since(group, Epoch(0))?;
@@ -175,7 +174,7 @@ fn growth(group: &mut ClusterGroup, disks: u32) -> Result<Measurement> {
     Ok(milliseconds("a node comes: the balancer's next step", elapsed))
 }
 
-/// Some nodes are silent for so long that they are to be taken out: at each look the leader finds out whether enough is left.
+/// Measures the failure detector when silent nodes are due to be marked out, so that each pass checks whether enough shards would remain.
 fn silent_nodes(group: &mut ClusterGroup, disks: u32) -> Result<Measurement> {
     for node in SILENT_NODES..=disks {
         send_heartbeat(group, node, MARKED_DOWN_AT)?;

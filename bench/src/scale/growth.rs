@@ -1,31 +1,29 @@
-//! How figures grow from one size to ten times as much, how they may, and the tables that say so.
+//! Checks how measurements grow with each tenfold increase in size, and prints the results.
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tenfour_daemon::table;
 
-/// Sizes that everything is measured at: each has ten times as much as the one before.
+/// Number of sizes measured. Each is ten times the previous one.
 pub(super) const SIZES: usize = 3;
 
-/// How a figure may grow when everything is ten times as much.
+/// Allowed growth of a measurement for a tenfold increase in size.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) enum Growth {
-    /// It was counted, and stays as it is. Numbers that are sent take a byte more here and there.
+    /// A count that must stay constant, apart from encoded numbers that take an extra byte.
     Fixed,
-    /// A time or memory of something whose work stays the same. What is small lies in caches and has fewer levels, so less than the square root of ten
-    /// counts as constant.
+    /// Time or memory of an operation whose work is constant. Small data sets fit in caches and have fewer levels, so growth below the square root of ten counts as constant.
     Constant,
-    /// It was counted, and grows with what there is.
+    /// A count that may grow linearly.
     Counted,
-    /// A time of something whose work grows with what there is: ten times as much, and as much more for the caches as where it stays the same. What looks
-    /// at everything for each thing there is takes a hundred times as long.
+    /// Time of an operation whose work is linear: a factor of ten, times the same cache allowance as `Constant`. Quadratic work would take a hundred times as long.
     Proportional,
-    /// CPU time that may grow by half over all sizes together.
+    /// CPU time that may grow by 50% from the smallest size to the largest.
     Flat,
 }
 
 impl Growth {
-    /// The most that it may be multiplied by.
+    /// Maximum allowed growth factor.
     fn limit(self) -> f64 {
         match self {
             Self::Fixed => 1.1,
@@ -44,10 +42,10 @@ impl Growth {
     }
 }
 
-/// Something that was measured at one size.
+/// One value measured at one size.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub(super) struct Measurement {
-    /// With its unit.
+    /// Row label, including the unit.
     what: String,
     growth: Growth,
     value: f64,
@@ -59,13 +57,13 @@ impl Measurement {
         Self { what: what.into(), growth, value, least: 0.0 }
     }
 
-    /// What is less counts as this much. A few microseconds say how near to the core the data of a small cluster lies, and not how the work grows.
+    /// Treats smaller values as `floor` when checking growth. Times of a few microseconds reflect CPU cache locality in a small cluster, and not the amount of work.
     pub(super) fn with_floor(self, floor: f64) -> Self {
         Self { least: floor, ..self }
     }
 }
 
-/// The same figure at all sizes.
+/// One measurement at all sizes.
 #[derive(Clone, PartialEq, Debug)]
 struct Row {
     what: String,
@@ -75,17 +73,17 @@ struct Row {
 }
 
 impl Row {
-    /// By which power of the size it grows: 0 is constant, 1 proportional.
+    /// Growth exponent: 0 is constant, 1 is linear.
     fn exponent(&self) -> f64 {
         let [first, .., last] = self.values;
         if first <= 0.0 || last <= 0.0 {
             return 0.0;
         }
-        // The slope of the line that fits best: sizes are evenly spaced, so that the one between does not count.
+        // Slope of the best-fit line on a log-log scale. The sizes are evenly spaced, so the middle one has no effect.
         (last / first).log10() / (SIZES - 1) as f64
     }
 
-    /// Whether no step multiplies it by more than may be.
+    /// Whether growth stays within the limit at every step.
     fn is_within_limit(&self) -> bool {
         if self.growth == Growth::Flat {
             return self.values.iter().all(|value| *value <= self.values[0] * self.growth.limit());
@@ -97,16 +95,16 @@ impl Row {
     }
 }
 
-/// What was measured at sizes of one kind.
+/// Measurements along one dimension, such as the number of disks.
 pub(super) struct ScalingTable {
-    /// What there is more and more of.
+    /// The quantity that is scaled up.
     dimension: &'static str,
     sizes: [u64; SIZES],
     rows: Vec<Row>,
 }
 
 impl ScalingTable {
-    /// Of figures that come in the same order at each size.
+    /// `metrics` must be in the same order at each size.
     pub(super) fn new(
         dimension: &'static str,
         sizes: [u64; SIZES],
@@ -122,12 +120,11 @@ impl ScalingTable {
         Self { dimension, sizes, rows: first.into_iter().enumerate().map(row).collect() }
     }
 
-    /// How many rows there are.
     pub(super) fn len(&self) -> usize {
         self.rows.len()
     }
 
-    /// What grows more than it may.
+    /// Returns the labels of the rows that exceed their growth limit.
     pub(super) fn violations(&self) -> impl Iterator<Item = &str> {
         self.rows.iter().filter(|row| !row.is_within_limit()).map(|row| row.what.as_str())
     }
@@ -158,7 +155,7 @@ impl ScalingTable {
     }
 }
 
-/// Three digits that count, and all before the point.
+/// Formats with three significant digits, without rounding the integer part.
 fn format_value(value: f64) -> String {
     let decimals = match value {
         value if value >= 99.95 => 0,
@@ -169,7 +166,7 @@ fn format_value(value: f64) -> String {
     format!("{value:.decimals$}")
 }
 
-/// A number in groups of three digits.
+/// Formats a number with thousands separators.
 pub(super) fn with_separators(number: u64) -> String {
     let digits = number.to_string();
     let starts_group = |at: usize| at > 0 && (digits.len() - at).is_multiple_of(3);

@@ -1,8 +1,6 @@
-//! `tenfour bench scale`: what grows with a cluster, and how, shown on one machine.
+//! `tenfour bench scale`: measures on one machine how costs grow with the size of a cluster.
 //!
-//! Everything is measured at three sizes, each ten times the one before: an index group with more and more objects, group 0 with more and more disks, or
-//! users and buckets, and the model of a rebuild with more and more nodes. Tables, state machines, placement and failure detector are the real ones, on disk where they are in a
-//! cluster; objects and nodes are made up. Where a figure grows more than it may, the table says so and the command fails.
+//! Everything is measured at three sizes, each ten times the previous one: an index group by number of objects, group 0 by number of disks or of users and buckets, and the rebuild model by number of nodes. Tables, state machines, placement and the failure detector are the real ones, and use the disk as in a cluster; objects and nodes are synthetic. A measurement that grows faster than allowed is flagged in the table, and the command fails.
 
 mod cluster;
 mod growth;
@@ -23,9 +21,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::signal::unix::{SignalKind, signal};
 
-/// Nodes of the clusters in which a disk is rebuilt.
+/// Cluster sizes, in nodes, for the rebuild model.
 const MODEL_NODES: [u64; SIZES] = [14, 140, 1400];
-/// How often what is under way is drawn again.
+/// Redraw interval of the progress bar.
 const TICK: Duration = Duration::from_millis(200);
 const SPINNER: &str = "{spinner} {msg}, {elapsed} elapsed";
 
@@ -52,21 +50,21 @@ pub struct ScaleArguments {
     json: Option<PathBuf>,
 }
 
-/// What all parts of the measurement need.
+/// Cancellation flag and progress bar shared by all measurements.
 struct ScaleRun<'a> {
     stop: &'a AtomicBool,
     bar: ProgressBar,
 }
 
 impl ScaleRun<'_> {
-    /// Ends the work when somebody wants that: what it made is removed then.
+    /// Fails if the run was interrupted, so that it unwinds and removes its temporary data.
     fn check(&self) -> Result<()> {
         ensure!(!self.stop.load(Ordering::Relaxed), "interrupted; temporary data has been removed");
         Ok(())
     }
 }
 
-/// Measures, prints, and fails when something grows more than it may.
+/// Runs the benchmark, and fails if a measurement grows faster than allowed.
 pub async fn run(arguments: ScaleArguments) -> Result<()> {
     let stop = Arc::new(AtomicBool::new(false));
     let (mut interrupt, mut terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
@@ -95,7 +93,7 @@ pub async fn run(arguments: ScaleArguments) -> Result<()> {
     Ok(())
 }
 
-/// Waits until the work has ended, and removed what it made.
+/// Cancels the run, and waits until it has removed its temporary data.
 async fn stop_and_wait(
     stop: &AtomicBool,
     work: tokio::task::JoinHandle<Result<Vec<ScalingTable>>>,
@@ -133,7 +131,7 @@ fn measure(arguments: &ScaleArguments, stop: &AtomicBool) -> Result<Vec<ScalingT
     Ok(tables)
 }
 
-/// Objects, disks and nodes.
+/// Measures growth with the number of objects, disks and nodes.
 fn measure_storage(arguments: &ScaleArguments, run: &ScaleRun<'_>, dir: &Path) -> Result<Vec<ScalingTable>> {
     run.bar.set_message("objects");
     let (index, mut stored) = (dir.join("index"), 0);
@@ -166,7 +164,6 @@ fn measure_storage(arguments: &ScaleArguments, run: &ScaleRun<'_>, dir: &Path) -
     ])
 }
 
-/// A hundredth, a tenth, and all.
 fn three_sizes(largest: u64) -> [u64; SIZES] {
     [largest / 100, largest / 10, largest]
 }
@@ -178,7 +175,7 @@ fn measure_each_size(
     Ok([measure(first)?, measure(second)?, measure(third)?])
 }
 
-/// The median of some times, seconds.
+/// Returns the median of `times` in seconds.
 fn median(times: &mut [Duration]) -> f64 {
     times.sort_unstable();
     times.get(times.len() / 2).map_or(0.0, Duration::as_secs_f64)

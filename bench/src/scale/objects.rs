@@ -1,7 +1,6 @@
-//! Objects in an index group: made-up ones, stored by the commands that gateways send.
+//! Fills an index group with synthetic objects, using the same commands as gateways.
 //!
-//! Keys are scattered over all folders, and each size has them evenly everywhere, as if the objects of one bucket came from many clients. Ten objects
-//! share a stripe.
+//! At every size, keys are spread evenly over all prefixes, as if many clients wrote to one bucket. Ten objects share a stripe.
 
 use super::ScaleRun;
 use super::growth::{Growth, Measurement, with_separators};
@@ -21,32 +20,30 @@ use tenfour_types::{
 };
 
 pub(super) const BUCKET: BucketId = BucketId(1);
-/// Placement groups that the stripes are spread over.
 pub(super) const PLACEMENT_GROUPS: u64 = 64;
 /// Objects that share a stripe.
 pub(super) const PER_STRIPE: u64 = 10;
 const LEASE: LeaseId = LeaseId(1);
 const OBJECT_BYTES: u32 = 100 << 10;
-/// Keys are places in a circle of 2³² that each next one goes on by the golden ratio: they are never the same, and always spread evenly.
+/// Step between consecutive keys on a ring of 2³² positions. The golden ratio keeps keys distinct and evenly spread at any count.
 const GOLDEN: u32 = 0x9e37_79b1;
-/// Commands that are applied together; a gateway's replies are forgotten after as many.
+/// Number of commands applied together. The group's cached replies are dropped after each batch.
 const BATCH_SIZE: u64 = 4096;
-/// What an object takes on disk, with what merging tables needs beside them, bytes.
+/// Disk space per object, including headroom for compaction.
 const DISK_BYTES_PER_OBJECT: u64 = 250;
-/// What has to stay free, bytes.
+/// Disk space that must remain free.
 const FREE_BYTES_MIN: u64 = 1 << 30;
-/// Tables are merged in the background: it is waited for, so long at most.
+/// Maximum time to wait for background compaction.
 const COMPACTION_TIMEOUT: Duration = Duration::from_secs(900);
 const COMPACTION_POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// CPU of a look in which nothing was merged, seconds.
+/// Compaction counts as finished when a poll interval uses less CPU time than this.
 const IDLE_CPU_SECONDS: f64 = 0.1;
 
-/// Where a key is in the circle.
+/// Returns a key's position on the ring.
 fn key_position(number: u64) -> u32 {
     (number as u32).wrapping_mul(GOLDEN)
 }
 
-/// The key at a place.
 pub(super) fn key_at(position: u32) -> String {
     format!("data/{:04x}/{:04x}.jpg", position >> 16, position & 0xffff)
 }
@@ -55,7 +52,7 @@ pub(super) fn key(number: u64) -> Result<ObjectKey> {
     Ok(ObjectKey::new(&key_at(key_position(number)))?)
 }
 
-/// Refuses what the disk has no room for, before anything is written.
+/// Fails before anything is written if the objects would not fit on the disk.
 pub(super) fn check_free_space(dir: &Path, objects: u64) -> Result<()> {
     let (free, needed) = (free_bytes(dir)?, objects * DISK_BYTES_PER_OBJECT + FREE_BYTES_MIN);
     if free < needed {
@@ -76,7 +73,7 @@ fn free_bytes(dir: &Path) -> Result<u64> {
     Ok(disk.f_bavail.saturating_mul(disk.f_frsize))
 }
 
-/// Stores the objects that are missing up to a number, and measures what these cost and what is read with all of them.
+/// Stores objects `from..to` and measures their cost, then measures reads over all stored objects.
 pub(super) fn measure(run: &ScaleRun<'_>, dir: &Path, from: u64, to: u64) -> Result<Vec<Measurement>> {
     let pid = std::process::id();
     let (started_cpu, mut elapsed) = (cpu_seconds(pid)?, Duration::ZERO);
@@ -103,14 +100,14 @@ pub(super) fn measure(run: &ScaleRun<'_>, dir: &Path, from: u64, to: u64) -> Res
     Ok(metrics)
 }
 
-/// What a new group is told first.
+/// Commands that initialise a new group.
 fn initial_commands() -> Vec<Envelope<IndexCommand>> {
     let slots = Fence::Slots(vec![INDEX_GROUP; usize::from(KEY_SLOTS)]);
     let limit = u32::MAX;
     let commands = [
         IndexCommand::Fence { number: 1, fence: slots },
         IndexCommand::Fence { number: 2, fence: Fence::LeaseGranted(LEASE) },
-        // Versions, then uploads.
+        // Count versions, then uploads.
         IndexCommand::CountUsage { limit },
         IndexCommand::CountUsage { limit },
         IndexCommand::ListStripes { limit },
@@ -122,7 +119,7 @@ fn internal(command: IndexCommand) -> Envelope<IndexCommand> {
     Envelope { id: CommandId { lease: LeaseId(0), sequence: 0 }, config: ConfigVersion(0), command }
 }
 
-/// Stores objects of these numbers, and lets the group forget its replies, as a gateway does.
+/// Stores objects `from..to`, then advances the watermark as a gateway does, so that the group drops its cached replies.
 pub(super) fn store(group: &mut IndexGroup, from: u64, to: u64) -> Result<Duration> {
     let commands = (from..to).map(put).collect::<Result<Vec<_>>>()?;
     let watermark =
@@ -131,7 +128,7 @@ pub(super) fn store(group: &mut IndexGroup, from: u64, to: u64) -> Result<Durati
     Ok(elapsed + group.apply(&[internal(IndexCommand::Watermark { lease: LEASE, watermark })])?)
 }
 
-/// A PUT of a small object that shares its stripe with those beside it.
+/// Builds the PUT command for a small object that shares a stripe with its neighbours.
 fn put(number: u64) -> Result<Envelope<IndexCommand>> {
     let id = CommandId { lease: LEASE, sequence: number + 1 };
     let counter = number / PER_STRIPE;
@@ -160,7 +157,7 @@ fn put(number: u64) -> Result<Envelope<IndexCommand>> {
     Ok(Envelope { id, config: ConfigVersion(0), command })
 }
 
-/// Bytes that no compressor makes shorter, as digests are; the same for the same number.
+/// Returns deterministic, incompressible bytes that stand in for a digest.
 fn noise(number: u64) -> [u8; 16] {
     let mixed = |salt: u64| {
         let x = (number ^ salt).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -170,7 +167,7 @@ fn noise(number: u64) -> [u8; 16] {
     ((u128::from(high) << 64) | u128::from(low)).to_le_bytes()
 }
 
-/// Returns when tables are no longer merged, or when that takes too long to be waited for.
+/// Waits until compaction is idle, for at most `COMPACTION_TIMEOUT`.
 fn wait_for_compaction(run: &ScaleRun<'_>) -> Result<()> {
     let (started, pid) = (Instant::now(), std::process::id());
     let mut before = cpu_seconds(pid)?;
@@ -186,7 +183,7 @@ fn wait_for_compaction(run: &ScaleRun<'_>) -> Result<()> {
     Ok(())
 }
 
-/// What a folder takes on disk, with all below it.
+/// Returns the disk space used by a directory, recursively.
 fn disk_bytes(dir: &Path) -> Result<u64> {
     use std::os::unix::fs::MetadataExt as _;
     let mut bytes = 0;
@@ -198,7 +195,7 @@ fn disk_bytes(dir: &Path) -> Result<u64> {
     Ok(bytes)
 }
 
-/// Reads in a process of its own: its memory is that of a replica with so many objects, and its caches are empty at first.
+/// Measures reads in a child process, so that caches start cold and memory use is that of a replica with this many objects.
 fn measure_reads_in_child(run: &ScaleRun<'_>, dir: &Path, objects: u64) -> Result<Vec<Measurement>> {
     let output = Command::new(std::env::current_exe()?)
         .args(["bench", "scale-reader", "--objects", &objects.to_string(), "--folder"])

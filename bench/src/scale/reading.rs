@@ -1,7 +1,6 @@
-//! What is read in an index group: by clients, by repair, by the keepers of lifecycle rules and backups.
+//! Measures the reads that clients, repair, lifecycle scans and backups make in an index group.
 //!
-//! The queries are those that gateways and nodes send. Rows are counted as the state machine looks at them: a count tells a search from a scan however
-//! fast the machine is.
+//! The queries are the same that gateways and nodes send. The rows that the state machine visits are counted, which distinguishes a seek from a scan regardless of the machine's speed.
 
 use super::growth::{Growth, Measurement, with_separators};
 use super::objects::{BUCKET, PER_STRIPE, PLACEMENT_GROUPS, key, key_at};
@@ -15,21 +14,20 @@ use tenfour_metadata_client::api::{IndexQuery, IndexResponse, ListRequest};
 use tenfour_types::GroupId;
 use tenfour_types::limits::LIST_KEYS_MAX;
 
-/// How often the tables are opened.
+/// Number of times that opening the tables is timed.
 const OPEN_REPEATS: usize = 3;
-/// Objects that are looked up, each once: few enough that hardly any two are neighbours, also where there are few.
+/// Number of objects looked up, each once. Small enough that few are adjacent, even at the smallest size.
 const LOOKUPS: u64 = 500;
-/// Pages of each kind.
+/// Number of pages read per kind of listing.
 const PAGES: u32 = 25;
-/// Keys behind the beginning of the last page: enough to fill it, however they fall.
+/// Expected number of keys after the start of the last page, with a margin so that the page is always full.
 const LAST_KEYS: u64 = LIST_KEYS_MAX as u64 + 50;
 
-/// Rows that are read for each stripe of a placement group: its place in the list, and itself.
+/// Rows read per stripe of a placement group: its index entry and the stripe row.
 const ROWS_PER_STRIPE: u64 = 2;
-/// Beside them for each page: what says which are listed, and what ends the list.
+/// Extra rows read per page: the index's completeness state, and the row that ends the scan.
 const ROWS_PER_PAGE: u64 = 4;
-/// What a row takes that is read from a table on disk, at least. The stripes of a small group are in memory as long as nothing has written them out, and
-/// each is found in a tenth of that.
+/// Minimum time to read a row from a table on disk. A small group's stripes may still be in memory, where a lookup takes a tenth of this.
 const ROW_MICROS: f64 = 20.0;
 
 /// Options of the reader process.
@@ -43,13 +41,13 @@ pub struct ReaderArguments {
     objects: u64,
 }
 
-/// Measures, and prints it for the process that started this one.
+/// Runs the measurements, and prints them as JSON for the parent process.
 pub fn run_reader(arguments: &ReaderArguments) -> Result<()> {
     println!("{}", serde_json::to_string(&measure(&arguments.folder, arguments.objects)?)?);
     Ok(())
 }
 
-/// What several answers took.
+/// Total cost of several queries.
 #[derive(Default)]
 struct QueryTotals {
     queries: u32,
@@ -66,7 +64,7 @@ impl QueryTotals {
         self.bytes += reply.bytes;
     }
 
-    /// Time, rows and bytes of one of so many parts.
+    /// Returns the time, rows and bytes, each divided by `parts`.
     fn metrics(&self, what: &str, parts: f64, [time, counts]: [Growth; 2]) -> [Measurement; 3] {
         [
             Measurement::new(format!("{what}: µs"), time, self.elapsed.as_secs_f64() * 1e6 / parts),
@@ -75,13 +73,13 @@ impl QueryTotals {
         ]
     }
 
-    /// Of each answer, which is to stay as it is.
+    /// Returns the cost per query, which must stay constant.
     fn constant(&self, what: &str) -> [Measurement; 3] {
         self.metrics(what, f64::from(self.queries), [Growth::Constant, Growth::Fixed])
     }
 }
 
-/// Everything that is read with so many objects.
+/// Measures all kinds of reads in a group that holds `objects` objects.
 pub(super) fn measure(dir: &Path, objects: u64) -> Result<Vec<Measurement>> {
     let (mut open_times, mut opened) = (Vec::new(), None);
     for _ in 0..OPEN_REPEATS {
@@ -115,7 +113,7 @@ pub(super) fn measure(dir: &Path, objects: u64) -> Result<Vec<Measurement>> {
     Ok(metrics)
 }
 
-/// What a GET asks for, of objects everywhere.
+/// Runs the lookup of a GET for objects across the whole key range.
 fn lookups(group: &IndexGroup, objects: u64) -> Result<QueryTotals> {
     let mut sum = QueryTotals::default();
     for at in 0..LOOKUPS {
@@ -146,7 +144,7 @@ fn pages_of_keys(group: &IndexGroup, after: Option<u32>, delimiter: Option<&str>
     Ok(sum)
 }
 
-/// What a lifecycle round reads, by pages that begin everywhere. A round looks at each version once, so what one costs says it all.
+/// Reads pages as a lifecycle scan does, starting across the whole key range. A scan visits each version once, so the cost per version is reported.
 fn lifecycle(group: &IndexGroup) -> Result<[Measurement; 3]> {
     let (mut sum, mut versions) = (QueryTotals::default(), 0);
     for at in 0..PAGES {
@@ -169,7 +167,7 @@ fn lifecycle(group: &IndexGroup) -> Result<[Measurement; 3]> {
     Ok(sum.metrics("lifecycle, a version", versions as f64, [Growth::Constant, Growth::Fixed]))
 }
 
-/// What repair reads of one placement group: its stripes, and no others. There are ten times as many in each next size, so what one costs says it all.
+/// Reads the stripes of one placement group, as repair does. Their number grows tenfold with each size, so the cost per stripe is reported.
 fn stripes(group: &IndexGroup, objects: u64) -> Result<[Measurement; 3]> {
     let (mut sum, mut after, mut stripes) = (QueryTotals::default(), None, 0);
     loop {
@@ -187,7 +185,7 @@ fn stripes(group: &IndexGroup, objects: u64) -> Result<[Measurement; 3]> {
     }
     let expected = objects.div_ceil(PER_STRIPE).div_ceil(PLACEMENT_GROUPS);
     ensure!(stripes == expected, "found {stripes} stripes in a placement group; expected {expected}");
-    // A look at all stripes would be as many rows for each that is found, whatever the size.
+    // A full scan also reads a constant number of rows per stripe found, so the growth check alone would miss it.
     let max_rows = stripes * ROWS_PER_STRIPE + u64::from(sum.queries) * ROWS_PER_PAGE;
     ensure!(
         sum.rows <= max_rows,

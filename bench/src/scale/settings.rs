@@ -1,6 +1,6 @@
-//! More and more users and buckets: what a change, a request, a start and a backup cost.
+//! Measures the cost of a change, a request, a gateway start and a backup as the number of users and buckets grows.
 //!
-//! A real replica runs in this process, together with the handle and the caches of a gateway. Times are CPU time, of both together.
+//! A real replica runs in this process, together with a gateway's metadata client and caches. Times are the CPU time of both together.
 
 use super::ScaleRun;
 use super::growth::{Growth, Measurement};
@@ -27,17 +27,17 @@ use tenfour_types::{BucketName, ClusterId, Scaled};
 const CLUSTER: ClusterId = ClusterId([7; 16]);
 const SECRET: &str = "a secret key as long as a real one: 40 B";
 const BUCKETS_PER_USER: u64 = 2;
-/// Users that are created by one command.
+/// Number of users created per command.
 const USERS_PER_BATCH: u64 = 200;
-/// Changes of each kind that are measured, after a tenth as many that are not.
+/// Number of measured changes of each kind. Another tenth as many run first as a warm-up.
 const CHANGES: u64 = 200;
 const REQUESTS: u64 = 20_000;
-/// The users that send them.
+/// Number of users that send the requests.
 const ACTIVE_USERS: u64 = 20;
 const START_TIMEOUT: Duration = Duration::from_secs(120);
 const START_POLL: Duration = Duration::from_millis(50);
 
-/// What a cluster with so many users costs. Blocks, and must run on a thread of a Tokio runtime that may block.
+/// Measures a cluster with `users` users. Blocks, so it must run on a blocking thread of a Tokio runtime.
 pub(super) fn measure(run: &ScaleRun<'_>, dir: &Path, users: u64) -> Result<Vec<Measurement>> {
     let runtime = tokio::runtime::Handle::current();
     let listen: SocketAddr = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?.local_addr()?;
@@ -129,7 +129,7 @@ fn bucket_name(user: u64, number: u64) -> Result<BucketName> {
     Ok(BucketName::new(&format!("bucket-{number}-of-user-{user}"))?)
 }
 
-/// A policy for the first bucket of a user; `principal` is empty, or that element with a comma.
+/// Returns a policy for a user's first bucket. `principal` is either empty, or the `Principal` element followed by a comma.
 fn policy(user: u64, is_denied: bool, principal: &str) -> Result<String> {
     let (action, bucket) =
         (if is_denied { "s3:GetObject" } else { "s3:DeleteObject" }, bucket_name(user, 0)?);
@@ -142,7 +142,7 @@ fn bucket_policy(user: u64, is_denied: bool) -> Result<String> {
     policy(user, is_denied, r#""Principal":"*","#)
 }
 
-/// Creates the users and buckets, each with a policy, in the tables of a stopped replica: through Raft, every bucket would wait for a flush.
+/// Creates the users and buckets, each with a policy, directly in the tables of a stopped replica. Through Raft, every bucket would wait for a flush.
 fn fill(run: &ScaleRun<'_>, replica: &Path, users: u64) -> Result<()> {
     let (mut cluster, mut index) = (ClusterGroup::open(replica)?, IndexGroup::open(replica)?);
     for (revision, first) in (0..).zip((0..users).step_by(USERS_PER_BATCH as usize)) {
@@ -199,7 +199,7 @@ fn change_bucket(config: &Config, user: u64, is_denied: bool) -> Result<ClusterC
     Ok(ClusterCommand::ChangeBucket { bucket, change })
 }
 
-/// Denies users their GETs and allows them again. A change counts from its decision to the first request that it affects.
+/// Alternately denies and allows users' GETs. Each change is timed from building the command to the first request that it affects.
 async fn per_change(
     label: &str,
     metadata: &Metadata,
@@ -220,7 +220,7 @@ async fn per_change(
     Ok(Measurement::new(format!("{label}: ms"), Growth::Flat, milliseconds))
 }
 
-/// The only part of a GET that reads users and buckets.
+/// Measures authorization, the only part of a GET that reads users and buckets.
 fn requests(config: &Config, users: u64) -> Result<Measurement> {
     let started = read_clock(ClockId::ThreadCPUTime);
     for number in 0..REQUESTS {
@@ -230,7 +230,7 @@ fn requests(config: &Config, users: u64) -> Result<Measurement> {
     Ok(Measurement::new("a GET is authorized: µs", Growth::Constant, microseconds))
 }
 
-/// The catalogue, and the snapshot of each group.
+/// Returns a backup's catalogue and the snapshot of each group.
 async fn back_up(metadata: &Metadata) -> Result<(Catalogue, Vec<Vec<u8>>)> {
     let (mut parts, mut snapshots) = (Vec::new(), Vec::new());
     for mut export in metadata.export_all().await? {

@@ -1,4 +1,4 @@
-//! A checkpoint: every rank saves its state at the same time, an object in parts, and reads it back by ranges.
+//! The checkpoint workload: all ranks concurrently save their state as multipart uploads, and read it back with range requests.
 
 use super::tally::RequestStats;
 use crate::load::LoadClient;
@@ -8,17 +8,16 @@ use std::time::Instant;
 use tenfour_client::Pattern;
 use tokio::task::JoinSet;
 
-/// What there is to save.
+/// The keys and sizes of a checkpoint.
 #[derive(Clone, Debug)]
 pub(super) struct Checkpoint {
-    /// What all keys begin with.
+    /// Prefix of all keys.
     pub(super) prefix: String,
-    /// Of each rank.
+    /// State size per rank.
     pub(super) bytes: u64,
     pub(super) part_bytes: u64,
 }
 
-/// What ranks do.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Direction {
     Save,
@@ -30,7 +29,7 @@ impl Checkpoint {
         format!("{}rank-{rank:05}", self.prefix)
     }
 
-    /// The parts of a rank's state, and where each begins.
+    /// Returns the offset and content of each part of a rank's state.
     fn parts(&self, rank: u16) -> impl Iterator<Item = (u64, Pattern)> {
         let (bytes, part_bytes) = (self.bytes, self.part_bytes.max(1));
         (0..bytes.div_ceil(part_bytes)).map(move |number| {
@@ -39,7 +38,7 @@ impl Checkpoint {
         })
     }
 
-    /// Saves a rank's state, or as many parts of it as there is time for; returns how many.
+    /// Saves a rank's state, stopping early at `deadline`. Returns the number of parts saved.
     pub(super) async fn save(
         &self,
         rank: u16,
@@ -63,7 +62,7 @@ impl Checkpoint {
         Ok(saved)
     }
 
-    /// Reads so many parts of a rank's state back, or as many as there is time for.
+    /// Reads back the first `parts` parts of a rank's state, stopping early at `deadline`.
     pub(super) async fn resume(
         &self,
         rank: u16,
@@ -89,7 +88,7 @@ impl Checkpoint {
         Ok(())
     }
 
-    /// All ranks at once, one for each worker.
+    /// Runs all ranks concurrently, one per worker.
     pub(super) async fn all_ranks(&self, direction: Direction, workers: Vec<Worker>) -> Result<RequestStats> {
         let mut ranks = JoinSet::new();
         for (rank, mut worker) in (0..).zip(workers) {

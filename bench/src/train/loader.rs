@@ -1,7 +1,6 @@
-//! What feeds a GPU: workers that each make whole batches ahead of it, as PyTorch's `DataLoader` has them.
+//! The data loader: workers that prefetch whole batches for a GPU, like PyTorch's `DataLoader`.
 //!
-//! The GPU takes batches from the workers in turns, so that a slow one holds up the others. It is a clock: it has the next batch with it while
-//! it computes the last one, and computes for as long as it was told.
+//! The GPU takes batches from the workers round-robin, so a slow worker delays the others. It is simulated by a timer: it holds the next batch while it computes the current one, and each batch takes the configured step time.
 
 use super::read::ObjectCursor;
 use super::set::{DataSet, Object};
@@ -18,22 +17,21 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
-/// Batches that wait at each worker while it makes the next one.
+/// Number of finished batches queued per worker while it builds the next one.
 const BATCHES_READY: usize = 1;
 
-/// How the data set is gone through.
+/// Parameters for iterating over the data set.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct TrainingPlan {
-    /// How often.
     pub(super) epochs: usize,
-    /// Images of a batch.
+    /// Images per batch.
     pub(super) batch: usize,
-    /// How long the GPU takes for one.
+    /// GPU time per batch.
     pub(super) step: Duration,
 }
 
 impl TrainingPlan {
-    /// The images for each worker: shuffled anew for each epoch, and dealt batch by batch.
+    /// Assigns images to workers batch by batch, reshuffling for each epoch.
     pub(super) fn shuffled(&self, set: &DataSet, workers: usize) -> Vec<Vec<Object>> {
         let mut random = StdRng::seed_from_u64(0);
         let epoch = |_| {
@@ -44,13 +42,13 @@ impl TrainingPlan {
         distribute(&(0..self.epochs).flat_map(epoch).collect::<Vec<_>>(), self.batch, workers)
     }
 
-    /// The shards for each worker, in order.
+    /// Assigns shards to workers, in order.
     pub(super) fn in_order(&self, set: &DataSet, workers: usize) -> Vec<Vec<Object>> {
         distribute(&(0..self.epochs).flat_map(|_| set.shards()).collect::<Vec<_>>(), 1, workers)
     }
 }
 
-/// Hands out so many at a time, in turns.
+/// Distributes `objects` round-robin, `chunk_size` at a time.
 fn distribute(objects: &[Object], chunk_size: usize, workers: usize) -> Vec<Vec<Object>> {
     let mut assignments = vec![Vec::new(); workers.max(1)];
     for (index, chunk) in objects.chunks(chunk_size.max(1)).enumerate() {
@@ -60,15 +58,14 @@ fn distribute(objects: &[Object], chunk_size: usize, workers: usize) -> Vec<Vec<
     assignments
 }
 
-/// What came of a course.
 pub(super) struct TrainingResult {
     pub(super) images: u64,
-    /// How long the GPU waited for images.
+    /// Time that the GPU spent waiting for images.
     pub(super) gpu_idle: Duration,
     pub(super) tally: RequestStats,
 }
 
-/// Has each worker read its objects, and a GPU take what they make of them.
+/// Runs the workers over their objects, and feeds their batches to the simulated GPU.
 pub(super) async fn train(
     set: &Arc<DataSet>,
     plan: TrainingPlan,
@@ -103,7 +100,7 @@ pub(super) async fn train(
     Ok(TrainingResult { images, gpu_idle: gpu.idle, tally })
 }
 
-/// One worker.
+/// Runs one worker.
 async fn load(
     set: Arc<DataSet>,
     mut worker: Worker,
@@ -128,7 +125,7 @@ async fn load(
     Ok(tally)
 }
 
-/// Makes batches of images as they come.
+/// Groups images into batches as they arrive.
 struct BatchBuilder {
     out: mpsc::Sender<Result<u64>>,
     size: u64,
@@ -144,7 +141,7 @@ impl BatchBuilder {
         }
     }
 
-    /// The last batch has what is left.
+    /// Sends the remaining images as a final, partial batch.
     async fn finish(self) {
         if self.ready > 0 {
             self.send(Ok(self.ready)).await;
@@ -152,21 +149,21 @@ impl BatchBuilder {
     }
 
     async fn send(&self, batch: Result<u64>) {
-        // Nobody takes it when another worker has failed: then this one ends, too.
+        // The receiver is gone if another worker has failed, in which case this task is aborted too.
         let _ = self.out.send(batch).await;
     }
 }
 
 struct Gpu {
-    /// How long it takes for a whole batch.
+    /// Compute time for a full batch.
     step: Duration,
-    /// When it has computed all that it took.
+    /// When the GPU finishes all batches that it has accepted.
     free_at: Instant,
     idle: Duration,
 }
 
 impl Gpu {
-    /// Takes a batch, or a part of one, that is there now; returns when it begins with it, and so takes the next.
+    /// Accepts a batch, or a `fraction` of one, that arrives at `now`. Returns when its computation starts, which is when the next batch can be accepted.
     fn take(&mut self, now: Instant, fraction: f64) -> Instant {
         self.idle += now.saturating_duration_since(self.free_at);
         let starts_at = now.max(self.free_at);
@@ -185,7 +182,7 @@ mod tests {
         let started = Instant::now();
         let at = |ms| started + Duration::from_millis(ms);
         let mut gpu = Gpu { step: Duration::from_millis(10), free_at: started, idle: Duration::ZERO };
-        // The first comes after 3 ms, the second while that is computed, the third 5 ms after both; it is half a batch.
+        // The first batch arrives at 3 ms, the second while the first is computed, and a half batch 5 ms after both have finished.
         assert_eq!((gpu.take(at(3), 1.0), gpu.idle), (at(3), Duration::from_millis(3)));
         assert_eq!((gpu.take(at(4), 1.0), gpu.idle), (at(13), Duration::from_millis(3)));
         assert_eq!((gpu.take(at(28), 0.5), gpu.idle), (at(28), Duration::from_millis(8)));

@@ -1,8 +1,6 @@
-//! `tenfour bench train`: what training clusters do, against any S3 endpoint and over RDMA.
+//! `tenfour bench train`: simulates ML training workloads against any S3 endpoint, and over RDMA.
 //!
-//! An epoch over images, which are small objects in shuffled order, and one over the same images in tar shards; a checkpoint of several ranks,
-//! saved and read back; and several tenants that do all of it at once. Every byte is compared with what was stored. A request that fails ends
-//! the run, as it would end a training job: nothing is sent again.
+//! The workloads are: an epoch over images stored as small objects, in shuffled order; an epoch over the same images in tar shards; a multi-rank checkpoint, saved and read back; and several tenants that do all of these concurrently. Every byte read is verified. Requests are not retried: a failure ends the run, as it would end a training job.
 
 mod checkpoint;
 mod loader;
@@ -32,9 +30,9 @@ use tenfour_rdma::Endpoint;
 use tenfour_report::units::{ByteSize, Period};
 use tenfour_types::WireEncryption;
 
-/// S3 takes no smaller parts but the last.
+/// S3's minimum size for all parts except the last.
 const PART_MIN: ByteSize = ByteSize::mib(5);
-/// Largest images, on average: each worker has one in memory.
+/// Maximum average image size. Each worker holds one image in memory.
 const IMAGE_MAX: ByteSize = ByteSize::mib(64);
 
 /// Options of `tenfour bench train`.
@@ -86,7 +84,6 @@ pub struct TrainArguments {
     json: Option<PathBuf>,
 }
 
-/// What is measured.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Workload {
     Images,
@@ -110,7 +107,7 @@ impl Workload {
     }
 }
 
-/// HTTP, or where a gateway serves S3 over RDMA.
+/// An endpoint for S3 over RDMA, or `None` for HTTP.
 type Route = Option<Endpoint>;
 
 impl TrainArguments {
@@ -137,13 +134,12 @@ impl TrainArguments {
         }
     }
 
-    /// The most that a worker has in memory.
+    /// Maximum buffer size of a worker.
     fn buffer(&self) -> ByteSize {
         self.part.min(self.checkpoint).max(ByteSize(read::RANGE_BYTES)).max(ByteSize(self.image_size.0 * 2))
     }
 }
 
-/// Measures and prints.
 pub async fn run(arguments: TrainArguments) -> Result<()> {
     arguments.check()?;
     let gateway = TargetGateway::find(&arguments.gateway)?;
@@ -180,7 +176,7 @@ struct Bench<'a> {
 }
 
 impl Bench<'_> {
-    /// HTTP, and of the transports every one that was named, or else the first that can be had: what a client takes.
+    /// Returns HTTP plus every transport given by `--fabric`, or else the first reachable one, as a client would choose.
     async fn routes(&self) -> Result<Vec<(Route, Transport)>> {
         let workers = usize::from(self.arguments.workers.max(self.arguments.ranks));
         let mut routes = vec![(None, self.connect(&None, workers).await?)];
@@ -300,7 +296,7 @@ impl Bench<'_> {
         Checkpoint { prefix: format!("train/{name}/"), bytes, part_bytes }
     }
 
-    /// What the gateways have counted, where that can be seen.
+    /// Returns the gateways' cache hit counter, if available.
     async fn cache_hits(&self) -> Result<Option<u64>> {
         Ok(self.gateway.counters().await?.get("cache_hits").copied())
     }

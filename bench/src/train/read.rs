@@ -1,4 +1,4 @@
-//! How a worker reads the data set: an image by one GET, a shard by ranges in order, as libraries read large objects. Every byte is compared.
+//! Reads and verifies objects of the data set: an image with one GET, a shard with sequential range requests, as libraries read large objects.
 
 use super::set::{DataSet, Object};
 use super::shard::ShardVerifier;
@@ -7,7 +7,7 @@ use crate::transport::Worker;
 use anyhow::{Context, Result, ensure};
 use std::time::Instant;
 
-/// What one GET reads of a shard, bytes.
+/// Size of each range request for a shard.
 pub(super) const RANGE_BYTES: u64 = 8 << 20;
 
 /// An object that is being read.
@@ -15,9 +15,9 @@ pub(super) struct ObjectCursor<'a> {
     set: &'a DataSet,
     object: Object,
     key: String,
-    /// How much of it has come, bytes.
+    /// Bytes received so far.
     position: u64,
-    /// Of a shard.
+    /// Used only for shards.
     verifier: ShardVerifier,
 }
 
@@ -30,7 +30,7 @@ impl<'a> ObjectCursor<'a> {
         Self { set, object, key: set.key(object), position: 0, verifier: ShardVerifier::new(members) }
     }
 
-    /// Makes one more GET; returns how many images are complete with it, and none at the end.
+    /// Sends the next GET. Returns the number of images that it completed, or `None` at the end of the object.
     pub(super) async fn next(
         &mut self,
         worker: &mut Worker,

@@ -1,4 +1,4 @@
-//! The table of `tenfour bench train`, and its JSON.
+//! Table and JSON output of `tenfour bench train`.
 
 use super::Workload;
 use super::tally::RequestStats;
@@ -9,20 +9,20 @@ use serde_json::{Value, json};
 use std::time::Duration;
 use tenfour_daemon::table;
 
-/// One line of the table.
+/// One row of the results table.
 pub(super) struct Row {
     pub(super) load: Workload,
-    /// What carried it.
+    /// Name of the transport.
     pub(super) over: String,
-    /// Images of epochs; requests of everything else.
+    /// Number of images for an epoch, and of requests for the other workloads.
     pub(super) operations: u64,
-    /// Of all requests; of tenants, the images of the one that waited the longest for them.
+    /// Latency of all requests. For tenants, the image GETs of the tenant with the highest p99.
     pub(super) latency: RequestStats,
     pub(super) bytes: u64,
     pub(super) cost: Cost,
-    /// Of epochs, where the GPU takes any time.
+    /// Set only for epochs with a non-zero step time.
     pub(super) gpu_idle: Option<Duration>,
-    /// GETs of images whose bytes the gateways had in memory, where that can be seen.
+    /// Number of image GETs served from the gateways' cache, if known.
     pub(super) cache_hits: Option<u64>,
     pub(super) tenants: Vec<TenantStats>,
 }
@@ -36,7 +36,7 @@ impl Row {
         self.bytes as f64 / 1e6 / self.cost.seconds
     }
 
-    /// Milliseconds for each operation.
+    /// Converts a total in seconds to milliseconds per operation.
     fn ms_per_op(&self, seconds: f64) -> f64 {
         seconds * 1e3 / self.operations.max(1) as f64
     }

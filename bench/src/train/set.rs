@@ -1,4 +1,4 @@
-//! The data set that is trained on: images whose sizes and bytes follow from a seed, each as an object, and all of them again in shards.
+//! The training data set: images whose sizes and contents are derived from a seed, stored both as individual objects and in tar shards.
 
 use super::shard::{Member, member_bytes, shard_bytes};
 use rand::rngs::StdRng;
@@ -7,24 +7,24 @@ use std::ops::Range;
 use tenfour_client::Pattern;
 use tenfour_report::units::ByteSize;
 
-/// An object of the data set, by its number.
+/// Identifies an object of the data set by its number.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Object {
     Image(usize),
     Shard(usize),
 }
 
-/// The data set. Its keys say all that its bytes follow from, so that what is there is what is expected.
+/// The data set. Keys encode every parameter that the content depends on, so existing objects can be reused.
 pub(super) struct DataSet {
     seed: u64,
     prefix: String,
     image_bytes: Vec<u64>,
-    /// Which images each shard has.
+    /// The range of images in each shard.
     shards: Vec<Range<usize>>,
 }
 
 impl DataSet {
-    /// Images of `image` on average, from half of that to half more, in shards of about `shard`.
+    /// Creates `images` images of 50% to 150% of the size `image`, grouped into shards of about the size `shard`.
     pub(super) fn new(seed: u64, images: usize, image: ByteSize, shard: ByteSize) -> Self {
         let mut random = StdRng::seed_from_u64(seed);
         let (min_bytes, max_bytes) = ((image.0 / 2).max(1), image.0 + image.0 / 2);
@@ -33,7 +33,7 @@ impl DataSet {
         Self { seed, prefix: format!("train/{seed}-{}/", image.0), image_bytes, shards }
     }
 
-    /// What all keys begin with.
+    /// Prefix of all keys.
     pub(super) fn prefix(&self) -> &str {
         &self.prefix
     }
@@ -80,7 +80,7 @@ impl DataSet {
     }
 }
 
-/// Cuts the images into shards that are as alike as whole images allow, and about as long as wanted.
+/// Splits the images into shards of about `shard` bytes, as equal in size as whole images allow.
 fn split(image_bytes: &[u64], shard: u64) -> Vec<Range<usize>> {
     let total: u64 = image_bytes.iter().copied().map(member_bytes).sum();
     let count = (total.saturating_add(shard / 2) / shard.max(1)).max(1);
@@ -88,7 +88,7 @@ fn split(image_bytes: &[u64], shard: u64) -> Vec<Range<usize>> {
     let (mut first, mut bytes) = (0, 0);
     for (number, image) in image_bytes.iter().enumerate() {
         bytes += member_bytes(*image);
-        // The end of this shard's part of the whole.
+        // The offset at which this shard would end in an exactly even split.
         let end = u128::from(total) * (shards.len() as u128 + 1) / u128::from(count);
         if u128::from(bytes) >= end {
             shards.push(first..number + 1);

@@ -1,4 +1,4 @@
-//! A shard: images one after the other in a tar file, made as a whole and compared as it comes in.
+//! Tar shards of images: built in memory, and verified incrementally as they are received.
 
 use anyhow::{Result, ensure};
 use std::collections::VecDeque;
@@ -6,7 +6,7 @@ use tenfour_client::Pattern;
 use tenfour_daemon::tar::{BLOCK_BYTES, header};
 
 const BLOCK: u64 = BLOCK_BYTES as u64;
-/// What ends a tar file, bytes.
+/// Size of the tar end-of-archive marker.
 const END_BYTES: u64 = 2 * BLOCK;
 
 /// An image in a shard.
@@ -16,17 +16,17 @@ pub(super) struct Member {
     pub(super) content: Pattern,
 }
 
-/// What an image of so many bytes takes in a shard: its header, itself, and zeros up to a whole block.
+/// Returns the size of an image in a shard, including its header and the padding to a whole block.
 pub(super) fn member_bytes(image_bytes: u64) -> u64 {
     BLOCK + image_bytes.next_multiple_of(BLOCK)
 }
 
-/// How long a shard is whose members take so many bytes.
+/// Returns the size of a shard, given the total size of its members.
 pub(super) fn shard_bytes(members_bytes: u64) -> u64 {
     members_bytes + END_BYTES
 }
 
-/// A whole shard.
+/// Builds a shard in memory.
 pub(super) fn shard(members: &[Member]) -> Result<Vec<u8>> {
     let members_bytes = members.iter().map(|member| member_bytes(member.content.len())).sum();
     let mut shard = vec![0; usize::try_from(shard_bytes(members_bytes))?];
@@ -41,11 +41,11 @@ pub(super) fn shard(members: &[Member]) -> Result<Vec<u8>> {
     Ok(shard)
 }
 
-/// Compares a shard with what was stored, piece by piece.
+/// Verifies a shard chunk by chunk.
 pub(super) struct ShardVerifier {
-    /// Those that are not complete yet.
+    /// Members that have not been received completely.
     members: VecDeque<Member>,
-    /// How much of the first one has come, bytes.
+    /// Bytes received of the first member.
     position: u64,
 }
 
@@ -54,7 +54,7 @@ impl ShardVerifier {
         Self { members: members.into(), position: 0 }
     }
 
-    /// Takes the bytes that come next; returns how many images are complete with them.
+    /// Verifies the next chunk, and returns the number of images that it completed.
     pub(super) fn verify(&mut self, mut chunk: &[u8]) -> Result<u64> {
         let mut complete = 0;
         while !chunk.is_empty() {
@@ -132,7 +132,7 @@ mod tests {
     #[test]
     fn any_corrupted_byte_is_detected() {
         let shard = shard(&members()).unwrap();
-        // In a header, an image, the zeros after it, and the end.
+        // Offsets in a header, an image, its padding, and the end marker.
         for at in [0, 512, 600, shard.len() - 1] {
             let mut damaged = shard.clone();
             damaged[at] ^= 1;

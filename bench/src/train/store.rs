@@ -1,4 +1,4 @@
-//! Stores the data set, over HTTP. What an earlier run has left is used again.
+//! Uploads the data set over HTTP, reusing objects from earlier runs.
 
 use super::set::{DataSet, Object};
 use super::shard::shard;
@@ -9,12 +9,11 @@ use indicatif::ProgressBar;
 use std::collections::HashMap;
 use tenfour_client::{Body, S3};
 
-/// Images that are stored at the same time.
 const IMAGE_CONCURRENCY: usize = 16;
-/// Shards: each is in memory as a whole.
+/// Low, because each shard is held in memory in full.
 const SHARD_CONCURRENCY: usize = 2;
 
-/// Stores what is not there; returns how many objects that were.
+/// Uploads the missing objects, and returns their number.
 pub(super) async fn store(set: &DataSet, bucket: &S3) -> Result<usize> {
     let existing = sizes_by_key(bucket, set.prefix()).await?;
     let is_missing = |object: &Object| existing.get(&set.key(*object)) != Some(&set.bytes(*object));

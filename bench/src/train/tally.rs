@@ -1,13 +1,13 @@
-//! Requests that were answered, and how long each took.
+//! Latency and byte counts of completed requests.
 
 use anyhow::Result;
 use hdrhistogram::Histogram;
 use std::time::Duration;
 
-/// Requests of one worker, or of several.
+/// Request statistics of one or more workers.
 #[derive(Clone)]
 pub(super) struct RequestStats {
-    /// Bytes that they moved.
+    /// Bytes transferred.
     pub(super) bytes: u64,
     latency_ns: Histogram<u64>,
 }

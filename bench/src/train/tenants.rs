@@ -1,4 +1,4 @@
-//! Several tenants at once: each has connections and checkpoints of its own, and all do the same mix, so that their latencies can be compared.
+//! The multi-tenant workload. Each tenant has its own connections and checkpoints, and all run the same mix, so that their latencies can be compared.
 
 use super::checkpoint::Checkpoint;
 use super::read::ObjectCursor;
@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
 
-/// What each worker of a tenant does until the time is up.
+/// The task that a tenant's worker repeats until the deadline.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Job {
     /// Reads images, one at a time.
@@ -21,19 +21,18 @@ enum Job {
     Checkpoints,
 }
 
-/// The workers of each tenant.
+/// The job of each of a tenant's workers.
 const JOBS: [Job; 4] = [Job::Images, Job::Images, Job::Shards, Job::Checkpoints];
-/// How many there are.
+/// Number of workers per tenant.
 pub(super) const WORKERS: usize = JOBS.len();
 
-/// What a tenant got done.
 pub(super) struct TenantStats {
     pub(super) images: RequestStats,
-    /// Ranges of shards, and parts of checkpoints.
+    /// Requests for shard ranges and checkpoint parts.
     pub(super) others: RequestStats,
 }
 
-/// Has a tenant for each transport work for so long.
+/// Runs one tenant per transport for `duration`.
 pub(super) async fn run(
     set: &Arc<DataSet>,
     checkpoint: &Checkpoint,
@@ -66,7 +65,7 @@ pub(super) async fn run(
     Ok(tenants)
 }
 
-/// Reads any of these, again and again.
+/// Reads randomly chosen `objects` until the deadline.
 async fn read(
     set: &DataSet,
     objects: impl Iterator<Item = Object>,

@@ -1,5 +1,4 @@
-//! `tenfour-sim bugs`: whether the simulation finds what it is for. Each planted bug (`types/src/bugs.rs`) is played from seed to seed until the
-//! promise is broken that it should break; a seed that breaks one has to be clean without the bug.
+//! `tenfour-sim bugs`: checks that the simulation detects the planted bugs (`types/src/bugs.rs`). Each bug is run with successive seeds until the expected invariant is violated. A failing seed must pass without the bug.
 
 use crate::Arguments;
 use crate::kernel::host::{Processors, disable_aslr};
@@ -12,15 +11,15 @@ use std::time::Instant;
 use tempfile::NamedTempFile;
 use tenfour_types::bugs::{Bug, COMPILED_IN};
 
-/// How a bug is looked for: the options that bring it out, and the promises that it breaks, or [`CORRUPTION_LOG`].
+/// A bug, the options that trigger it, and the invariants that it may violate (or [`CORRUPTION_LOG`]).
 type BugScenario = (Bug, &'static str, &'static [&'static str]);
 
-/// What a gateway logs when something has changed what it read. Digests keep that from clients, and neither memory nor links do it here.
+/// What a gateway logs when data was corrupted after it was read. Digests hide such corruption from clients, and the simulated memory and links never cause it.
 const CORRUPTION_LOG: &str = "check memory and the network";
 
 const SCENARIOS: [BugScenario; 16] = [
     (Bug::AckBeforeFsync, "--plain --load-s 1 --faults blackout", &["I2", "I7"]),
-    // Nodes go on to further segments before the power fails.
+    // Nodes roll over to new segments before the power fails.
     (
         Bug::DirectoryNotFsynced,
         "--plain --load-s 2.5 --bytes-max 11MiB --faults blackout@1:2400+100",
@@ -31,28 +30,28 @@ const SCENARIOS: [BugScenario; 16] = [
         "--plain --load-s 1 --faults flip-bits@4:300+10,flip-bits@5:400+10,flip-bits@6:500+10",
         &["I3", "I7"],
     ),
-    // A replica is cut off from the others, and gateways that start over ask it first.
+    // A replica is partitioned from the others, and restarted gateways query it first.
     (Bug::FollowerRead, "--plain --load-s 1.5 --bytes-max 10KiB --faults no-metadata@1:300+1100", &["I2"]),
-    // Answers come seconds late, and others write the same keys before the command comes again.
+    // Responses arrive seconds late, and other clients write the same keys before the command is retried.
     (
         Bug::NoReplyCache,
         "--plain --load-s 2 --bytes-max 10KiB --clients 8 --timeout-scale 0.2 --faults \
          late@1:300+1700,late@2:300+1700,late@3:300+1700",
         &["I2"],
     ),
-    // Shards that were asked for come when nobody waits for them any more.
+    // Requested shards arrive after the reader has stopped waiting for them.
     (
         Bug::BufferReuse,
         "--plain --load-s 1.5 --bytes-max 2MiB --clients 8 --faults slow@8:300+1200,slow@9:300+1200,slow@10:300+1200",
         &["I3", CORRUPTION_LOG],
     ),
-    // A gateway stores, and can commit seconds later only.
+    // A gateway stores shards, but cannot commit until seconds later.
     (
         Bug::CollectByClock,
         "--plain --load-s 3 --bytes-max 100KiB --clients 8 --timeout-scale 0.2 --faults no-metadata@18:500+2300",
         &["I5", "I7"],
     ),
-    // The same, while most of a group's shards move.
+    // The same delayed commit, while most of a placement group's shards move.
     (
         Bug::NoEpochCheck,
         "--plain --load-s 3 --bytes-max 100KiB --clients 6 --timeout-scale 0.2 --nodes 24 --faults \
@@ -60,7 +59,7 @@ const SCENARIOS: [BugScenario; 16] = [
          drain@9:520+3000,drain@10:520+3000,drain@11:520+3000,drain@12:520+3000,drain@13:520+3000",
         &["I5", "I7"],
     ),
-    // Shards that were written elsewhere come home slowly, past a look for garbage.
+    // Shards written to substitutes move back to their home targets slowly, overlapping a garbage collection scan.
     (
         Bug::NoPin,
         "--plain --load-s 3 --bytes-max 100KiB --clients 6 --timeout-scale 0.2 --faults \
@@ -70,16 +69,16 @@ const SCENARIOS: [BugScenario; 16] = [
     ),
     // Small objects share stripes, and some are replaced.
     (Bug::CreditTwice, "--plain --load-s 1 --bytes-max 10KiB --clients 8 --faults none", &["I7"]),
-    // Locked versions are removed, and markers asked for by their ids.
+    // Clients try to delete locked versions, and request delete markers by version id.
     (Bug::NoObjectLock, "--load-s 1 --bytes-max 10KiB --clients 4 --faults none", &["I11"]),
     (Bug::MarkerLost, "--load-s 1 --bytes-max 10KiB --clients 4 --faults none", &["I2"]),
-    // Between the look at an object that has expired and its removal, another one is stored.
+    // A new object is stored between the lifecycle scan of an expired object and its removal.
     (Bug::ExpireByName, "--load-s 5 --bytes-max 10KiB --clients 4 --faults slow@18:1000+4000", &["I2"]),
-    // Who was let in is sent away.
+    // A user's access is revoked.
     (Bug::StalePermissions, "--load-s 1.5 --bytes-max 10KiB --clients 1 --faults none", &["I12"]),
-    // What a bucket's policy allowed is allowed no longer.
+    // A bucket policy stops allowing a request that it allowed before.
     (Bug::StalePolicy, "--load-s 1.5 --bytes-max 10KiB --clients 1 --faults none", &["I12"]),
-    // The cores of a replica panic, and its heartbeats keep the others from electing a leader.
+    // A replica's Raft cores panic, while its heartbeats keep the others from electing a leader.
     (
         Bug::DeadCoreIgnored,
         "--plain --load-s 1 --bytes-max 10KiB --clients 1 --faults raft-panic@2:300+0",
@@ -98,7 +97,7 @@ pub struct BugsArguments {
     only: Option<Bug>,
 }
 
-/// Hunts, on every processor for another bug; says whether all were found.
+/// Searches for the planted bugs, one per CPU at a time. Returns whether all were detected.
 pub fn hunt(arguments: &BugsArguments) -> Result<bool> {
     if !COMPILED_IN {
         bail!("this build has no planted bugs: rebuild with --features planted-bugs");
@@ -132,7 +131,7 @@ pub fn hunt(arguments: &BugsArguments) -> Result<bool> {
     })
 }
 
-/// The seed that showed it, and how.
+/// Returns the first seed that exposes the bug, with the violation, as a line for the report.
 fn find((bug, options, invariants): &BugScenario, seeds: u64) -> Result<Option<String>> {
     let arguments = Arguments::try_parse_from(std::iter::once("tenfour-sim").chain(options.split(' ')))?;
     for seed in 1..=seeds {
@@ -155,7 +154,7 @@ fn find((bug, options, invariants): &BugScenario, seeds: u64) -> Result<Option<S
     Ok(None)
 }
 
-/// Plays a seed; what a gateway logs of changed bytes counts as a broken promise where that `is_telling`.
+/// Runs one seed. With `count_corruption_logs`, a gateway's corruption message counts as a violation.
 fn run_seed(arguments: &Arguments, seed: u64, count_corruption_logs: bool) -> Result<Outcome> {
     if !count_corruption_logs {
         return SeedProcess::start(arguments, seed, None)?.wait();

@@ -1,5 +1,4 @@
-//! A cluster of the real servers on simulated machines: each is started from its configuration file, as `tenfour meta`, `node` and
-//! `gateway` are, and started again when it ends, as a supervisor does.
+//! A cluster of the real servers on simulated machines. Each server starts from its configuration file, like `tenfour meta`, `node` and `gateway`, and is restarted when it exits, as under a supervisor.
 
 use crate::kernel::{self, Machine};
 use anyhow::{Result, bail};
@@ -19,52 +18,43 @@ use tenfour_metadata_client::api::{ClusterCommand, ClusterRejection};
 use tenfour_types::TimeScale;
 use tokio::time::{Instant, sleep};
 
-/// Where each server listens on its own machine.
+/// The port on which every server listens.
 const PORT: u16 = 9000;
-/// What all configurations have in common.
+/// The `[cluster]` section that all configurations share.
 const SECTION_FILE: &str = "/common/cluster.toml";
-/// A cluster starts within this.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
-/// A server that ended is started again after this.
+/// Delay before an exited server is restarted.
 const RESTART_DELAY: Duration = Duration::from_millis(500);
-/// How often a wait looks again.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// What a machine is for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Role {
-    /// A replica of the metadata service.
     Meta,
-    /// A storage node.
     Node,
-    /// A gateway.
     Gateway,
 }
 
-/// How large a cluster is.
+/// Number of machines in each role.
 #[derive(Clone, Copy, Debug)]
 pub struct ClusterSize {
-    /// Metadata replicas.
     pub metas: usize,
-    /// Whether there is one more, to which groups can move. It is the last machine, so that the others keep their numbers.
+    /// Adds a spare metadata replica to which groups can move. It is the last machine, so that the others keep their numbers.
     pub has_spare_meta: bool,
-    /// Storage nodes.
     pub nodes: usize,
-    /// Gateways.
     pub gateways: usize,
 }
 
-/// The machines, from 1 on.
+/// The cluster's machines, numbered from 1.
 pub struct Cluster {
     size: ClusterSize,
-    /// What every configuration says of the cluster.
+    /// The `[cluster]` section of every configuration file.
     section: String,
-    /// Machines that are off, or whose server ended and is started again soon.
+    /// Machines that are stopped, or whose server has exited and is about to be restarted.
     down: RefCell<BTreeSet<Machine>>,
 }
 
 impl Cluster {
-    /// Writes every machine's configuration, and starts them as `tenfour up` does.
+    /// Writes each machine's configuration, and starts the servers as `tenfour up` does.
     pub async fn start(size: ClusterSize, time_scale: TimeScale) -> Result<(Self, Metadata)> {
         std::fs::create_dir("/common")?;
         write_private_text(Path::new("/common/cluster.key"), &"5a".repeat(32))?;
@@ -106,7 +96,7 @@ impl Cluster {
         Ok((cluster, metadata))
     }
 
-    /// Groups move to it only on command.
+    /// Adds the spare replica. Disables automatic spreading, so that groups move to it only on command.
     async fn add_spare_meta(&self, metadata: &Metadata) -> Result<()> {
         let (machine, deadline) = (*self.machines().end(), Instant::now() + START_TIMEOUT);
         self.boot(machine);
@@ -122,17 +112,15 @@ impl Cluster {
         Ok(())
     }
 
-    /// How many replicas vote in each metadata group.
+    /// Returns the number of voters in each metadata group.
     pub fn voters(&self) -> usize {
         self.size.metas
     }
 
-    /// All machines.
     pub fn machines(&self) -> std::ops::RangeInclusive<Machine> {
         1..=self.size.metas + self.size.nodes + self.size.gateways + usize::from(self.size.has_spare_meta)
     }
 
-    /// What a machine is for.
     pub fn role(&self, machine: Machine) -> Role {
         match machine {
             machine if machine <= self.size.metas => Role::Meta,
@@ -142,22 +130,21 @@ impl Cluster {
         }
     }
 
-    /// The machines of a kind.
     pub fn machines_of(&self, role: Role) -> impl Iterator<Item = Machine> + use<'_> {
         self.machines().filter(move |machine| self.role(*machine) == role)
     }
 
-    /// Its number among those of its kind, from 1 on: a node's id.
+    /// Returns the machine's 1-based index within its role, which is also its node or replica id.
     pub fn number(&self, machine: Machine) -> usize {
         self.machines_of(self.role(machine)).take_while(|other| *other <= machine).count()
     }
 
-    /// Where S3 is served.
+    /// Returns the gateways' S3 endpoints.
     pub fn endpoints(&self) -> Vec<String> {
         self.machines_of(Role::Gateway).map(|machine| format!("http://{}", address(machine, PORT))).collect()
     }
 
-    /// Where a machine's files are; the nodes' by the names that whoever compares disks looks for.
+    /// Returns the machine's directory. The disk audit relies on the names of the nodes' directories.
     pub fn dir(&self, machine: Machine) -> String {
         let role = match self.role(machine) {
             Role::Meta => "meta",
@@ -171,17 +158,17 @@ impl Cluster {
         Path::new(&self.dir(machine)).join("config.toml")
     }
 
-    /// What every configuration says of the cluster.
+    /// Reads the shared `[cluster]` section.
     pub fn section() -> Result<ClusterSection> {
         Ok(config::read::<AnyFile>(Path::new(SECTION_FILE))?.cluster)
     }
 
-    /// A machine's server is ended on purpose: nobody starts it before [`Cluster::boot`].
+    /// Marks a machine as deliberately stopped, so that it is not restarted until [`Cluster::boot`].
     pub fn stop(&self, machine: Machine) {
         self.down.borrow_mut().insert(machine);
     }
 
-    /// Ends every server for good.
+    /// Kills all servers and prevents their restart.
     pub fn shutdown(&self) {
         for machine in self.machines() {
             self.stop(machine);
@@ -189,7 +176,7 @@ impl Cluster {
         }
     }
 
-    /// Takes away what nodes can rebuild from their segments.
+    /// Deletes the nodes' indexes, which they can rebuild from their segments.
     pub fn delete_indexes(&self) -> Result<()> {
         for node in self.machines_of(Role::Node) {
             std::fs::remove_dir_all(Path::new(&self.dir(node)).join("target/index"))?;
@@ -197,7 +184,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Starts servers again that ended by themselves, for ever; writes down which.
+    /// Restarts servers that exit on their own, and records each exit in `exits`. Never returns.
     pub async fn supervise(&self, exits: &RefCell<Vec<(Machine, i32)>>) {
         loop {
             for (machine, status) in kernel::take_exited() {
@@ -234,7 +221,7 @@ impl Cluster {
         });
     }
 
-    /// Writes a machine's file as an operator does: what it does not say has its default.
+    /// Writes a machine's configuration file as an operator would, leaving other options at their defaults.
     fn configure(&self, machine: Machine) -> Result<()> {
         let number = self.number(machine);
         let (listen, dir) = (address(machine, PORT), self.dir(machine));
@@ -251,7 +238,7 @@ impl Cluster {
                 "id = {number}\nlisten = [\"{listen}\"]\nfabric = \"tcp\"\nstaging = \"64MiB\"\nsegment = \"8MiB\"\n\
                  [[target]]\nid = {number}\nfolder = \"{dir}/target\"\ncapacity = \"1GiB\"\nreplace_lost = true\n"
             ),
-            // The first encrypts what it stores, the second does not, and so on: what one wrote, the others read.
+            // Only odd-numbered gateways encrypt, so that each kind reads objects written by the other.
             Role::Gateway => format!(
                 "name = \"gateway-{number}\"\nlisten = \"{listen}\"\nfabric = \"tcp\"\npool = \"128MiB\"\ncache = \"16MiB\"\n\
                  codec = \"cpu\"\nmetadata_backup_every = \"0s\"\nlifecycle_day = \"{}s\"\n\

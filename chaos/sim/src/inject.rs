@@ -1,4 +1,4 @@
-//! Does what was planned to the machines, and mends it again.
+//! Injects the planned faults, and heals them afterwards.
 
 use crate::cluster::{Cluster, Role};
 use crate::kernel::faults::{self, DiskFault};
@@ -19,7 +19,7 @@ use tenfour_types::NodeId;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 
-/// Plays all faults; returns when the last one is mended, with the errors of those that could not be completed.
+/// Injects all faults, and waits until the last is healed. Returns the errors of those that could not be completed.
 pub async fn inject(
     cluster: &Rc<Cluster>,
     metadata: &Metadata,
@@ -127,7 +127,7 @@ async fn apply_fault(cluster: Rc<Cluster>, metadata: Metadata, fault: Fault) -> 
         Kind::Clock => {
             let hour = Duration::from_secs(3600).as_nanos() as i64;
             let ahead = (fault.detail as i64) % hour;
-            // Half as fast to twice as fast.
+            // The rate ranges from half to twice the normal speed.
             faults::set_clock(machine, ahead, 512 + (fault.detail >> 32) % 1536);
             sleep(fault.duration).await;
             faults::set_clock(machine, 0, 1024);
@@ -137,7 +137,7 @@ async fn apply_fault(cluster: Rc<Cluster>, metadata: Metadata, fault: Fault) -> 
     Ok(())
 }
 
-/// Changes what a node stored.
+/// Corrupts a node's stored data, and returns a description of the damage.
 async fn corrupt_disk(cluster: &Cluster, fault: &Fault) -> Result<String> {
     let target = Path::new(&cluster.dir(fault.machine)).join("target");
     let mut random = StdRng::seed_from_u64(fault.detail);
@@ -149,7 +149,7 @@ async fn corrupt_disk(cluster: &Cluster, fault: &Fault) -> Result<String> {
     before.lose_writes(fault.kind == Kind::StrayWrite, &mut random)
 }
 
-/// What an operator wishes, until it is answered.
+/// Sends an operator command, and retries until it gets a response.
 async fn run_admin_command(metadata: &Metadata, command: ClusterCommand) {
     while let Err(error) = metadata.cluster(command.clone()).await {
         kernel::trace_note(&format!("{command:?}: {error}"));
@@ -157,7 +157,7 @@ async fn run_admin_command(metadata: &Metadata, command: ClusterCommand) {
     }
 }
 
-/// Has a metadata group split, and waits until that is complete, which may be when all else is mended.
+/// Splits a metadata group and waits for completion, which may require all other faults to be healed.
 async fn split(metadata: &Metadata, detail: u64) {
     let groups = metadata.index_groups();
     let Some(group) = groups.get(detail as usize % groups.len().max(1)).copied() else { return };
@@ -169,7 +169,7 @@ async fn split(metadata: &Metadata, detail: u64) {
     }
 }
 
-/// Cuts a machine off from all others, or joins it: 0 both ways, 1 nothing comes in, 2 nothing goes out.
+/// Partitions a machine from all others, or reconnects it. `directions % 3` is 0 for both directions, 1 for inbound only and 2 for outbound only.
 fn set_reachable(cluster: &Cluster, machine: Machine, directions: u64, is_reachable: bool) {
     for other in (0..=*cluster.machines().end()).filter(|other| *other != machine) {
         if directions % 3 != 1 {

@@ -1,9 +1,8 @@
-//! `tenfour-sim`: the whole cluster in one process, from one seed.
+//! `tenfour-sim`: simulates a whole cluster in one process, from one seed.
 //!
-//! This process only starts others, a fresh one for each seed, and tells what came of them: a world begins with a process, so that
-//! nothing of an earlier one, not even where memory lies, can change what happens.
+//! The parent process starts a fresh child for each seed and reports the results. That way no state of an earlier run, not even its memory layout, can affect the next.
 //!
-//! On processors other than x86-64 there is nothing here: the simulated operating system knows no other's registers.
+//! On architectures other than x86-64 the crate is empty, because the simulated kernel does not support them.
 #![cfg(target_arch = "x86_64")]
 
 mod bugs;
@@ -96,12 +95,12 @@ impl Arguments {
     }
 }
 
-/// As it was written, for the world, and what it means.
+/// Parses `--faults`, and keeps the original text to pass to child processes.
 fn faults(list: &str) -> Result<(String, FaultSpec), String> {
     Ok((list.to_owned(), list.parse()?))
 }
 
-/// Runs what the command line asks for.
+/// Entry point of `tenfour-sim`.
 pub fn main() -> ExitCode {
     let arguments = Arguments::parse();
     let outcome = match &arguments.other {
@@ -119,7 +118,7 @@ pub fn main() -> ExitCode {
     }
 }
 
-/// Plays all seeds; says whether every promise was kept.
+/// Runs all seeds. Returns whether all of them finished without violating an invariant.
 fn run_seeds(arguments: &Arguments) -> Result<bool> {
     if !(0.1..=3600.0).contains(&arguments.load_s) {
         bail!("invalid --load-s {}: must be between 0.1 and 3600", arguments.load_s);
@@ -139,7 +138,7 @@ fn run_seeds(arguments: &Arguments) -> Result<bool> {
         processors.pin(slot);
         SeedProcess::start(arguments, seed, trace)
     };
-    // Before anything is believed: a seed is a run.
+    // Check determinism first, by running the first seed twice.
     let twice = [start(first, 0, arguments.trace.as_deref())?, start(first, 1, None)?];
     let [one, other] = twice.map(SeedProcess::wait);
     let (one, other) = (one?, other?);
@@ -171,7 +170,7 @@ fn run_seeds(arguments: &Arguments) -> Result<bool> {
             scope.spawn(move || {
                 let seeds = std::iter::repeat_with(|| next.fetch_add(1, Ordering::Relaxed));
                 for seed in seeds.take_while(|seed| *seed < end) {
-                    // Whoever reads them reads to the end.
+                    // The receiver outlives all senders, so this cannot fail.
                     let _ = sender.send(start(seed, slot, None).and_then(SeedProcess::wait));
                 }
             });

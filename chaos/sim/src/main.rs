@@ -1,4 +1,4 @@
-//! The binary `tenfour-sim`.
+//! The `tenfour-sim` binary.
 
 use std::process::ExitCode;
 

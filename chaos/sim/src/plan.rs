@@ -1,7 +1,6 @@
-//! What goes wrong in a run, and when: drawn from the seed, within a budget that the store promises to survive.
+//! The fault schedule of a run, generated from the seed within the fault budget that the store must survive.
 //!
-//! At any moment at most [`FAULTY_NODES_MAX`] nodes, fewer than half of the metadata replicas and one of several gateways are hurt. All is
-//! over when the load ends; then everything has to be served again.
+//! At any time, faults affect at most [`FAULTY_NODES_MAX`] nodes, a minority of the metadata replicas, and all gateways but one. All faults end when the load does; after that, all data must be served again.
 
 use crate::cluster::{Cluster, Role};
 use crate::kernel::{Machine, Random};
@@ -12,14 +11,14 @@ use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
-/// Of 14 shards, 4 may be out of reach.
+/// Up to 4 of a stripe's 14 shards may be unavailable.
 pub const FAULTY_NODES_MAX: usize = 4;
-/// So many nodes lose what they stored: while others are down, a stripe may have two shards on one node.
+/// Maximum number of nodes that lose data. While other nodes are down, one node may receive two shards of a stripe.
 const DATA_LOSS_NODES_MAX: usize = 2;
-/// Load before the first fault.
+/// Duration of the load before the first fault.
 const WARM_UP: Duration = Duration::from_millis(300);
 
-/// What kinds make of a fault that the command line describes: 50 ms where something is slow, both ways where something is cut.
+/// The `detail` of faults given on the command line. Yields a 50 ms delay for `slow`, and both directions for `partition`.
 const EXPLICIT_FAULT_DETAIL: u64 = 48_999_999;
 
 /// A kind of fault.
@@ -70,7 +69,7 @@ pub enum Kind {
 }
 
 impl Kind {
-    /// All that may come unasked.
+    /// Returns the kinds that are injected by default.
     pub fn defaults() -> Vec<Self> {
         Self::value_variants()
             .iter()
@@ -79,44 +78,41 @@ impl Kind {
             .collect()
     }
 
-    /// Whether it hits metadata replicas only.
+    /// Returns whether this kind applies only to metadata replicas.
     fn targets_replicas(self) -> bool {
         matches!(self, Self::Move | Self::Rollback | Self::Throttle | Self::RaftPanic)
     }
 
-    /// How long after its end the machine still counts as hurt.
+    /// Returns how long a machine still counts as faulty after the fault has ended.
     fn recovery(self) -> Duration {
         match self {
-            // It has the lost entries again only after an election, if it led.
+            // If the replica was the leader, it recovers the lost entries only after an election.
             Self::Rollback => 5 * RECOVERY_TIME,
             Self::RaftPanic => PANIC_RESTART + RECOVERY_TIME,
             _ => RECOVERY_TIME,
         }
     }
 
-    /// Whether it hits nodes only.
+    /// Returns whether this kind applies only to storage nodes.
     fn targets_nodes(self) -> bool {
         matches!(self, Self::FullDisk | Self::Drain) || self.loses_data()
     }
 
-    /// Whether a node may lose what it stored.
+    /// Returns whether this kind can make a node lose stored data.
     pub fn loses_data(self) -> bool {
         matches!(self, Self::FailingDisk | Self::FlipBits | Self::LostWrite | Self::StrayWrite)
     }
 }
 
-/// One fault.
 #[derive(Clone, Copy, Debug)]
 pub struct Fault {
-    /// When it begins, from the beginning of the load.
+    /// Start time, relative to the start of the load.
     pub at: Duration,
-    /// How long it lasts; a killed machine is off for so long.
+    /// How long the fault lasts. For a kill, this is the downtime.
     pub duration: Duration,
-    /// Whom it hits.
     pub machine: Machine,
-    /// What it is.
     pub kind: Kind,
-    /// What the kind makes of it: a direction, an amount.
+    /// A parameter whose meaning depends on the kind, such as a direction or an amount.
     pub detail: u64,
 }
 
@@ -129,17 +125,17 @@ impl fmt::Display for Fault {
     }
 }
 
-/// What is to go wrong, as the command line says it.
+/// The parsed `--faults` option.
 #[derive(Clone, Default, Debug)]
 pub struct FaultSpec {
-    /// Kinds of which the seed makes faults.
+    /// Kinds from which random faults are drawn.
     pub kinds: Vec<Kind>,
-    /// Faults for every seed, within the budget or not.
+    /// Fixed faults, injected with every seed regardless of the budget.
     pub faults: Vec<Fault>,
 }
 
 impl FaultSpec {
-    /// Whether a fault of this kind may happen.
+    /// Returns whether a fault of this kind can occur.
     pub fn has(&self, kind: Kind) -> bool {
         self.kinds.contains(&kind) || self.faults.iter().any(|fault| fault.kind == kind)
     }
@@ -183,7 +179,7 @@ fn parse_fault(kind: Kind, when: &str) -> Option<Fault> {
     Some(Fault { at, duration, machine: machine.parse().ok()?, kind, detail: EXPLICIT_FAULT_DETAIL })
 }
 
-/// The faults of a seed, in their order.
+/// Returns a seed's faults, sorted by start time.
 pub fn plan(seed: u64, load: Duration, spec: &FaultSpec, cluster: &Cluster) -> Vec<Fault> {
     let mut faults = random_faults(seed, load, &spec.kinds, cluster);
     faults.extend(spec.faults.iter().filter(|fault| cluster.machines().contains(&fault.machine)));
@@ -202,7 +198,7 @@ fn random_faults(seed: u64, load: Duration, kinds: &[Kind], cluster: &Cluster) -
             break;
         }
         let machines: Vec<Machine> = cluster.machines().collect();
-        // Every role is hit as often as the others, although there are more nodes.
+        // Pick the role first, so that all roles are hit equally often although there are more nodes.
         let role = [Role::Meta, Role::Node, Role::Gateway][random.below(3) as usize];
         let role = if kind.targets_nodes() { Role::Node } else { role };
         let role = if kind.targets_replicas() { Role::Meta } else { role };
@@ -217,11 +213,11 @@ fn random_faults(seed: u64, load: Duration, kinds: &[Kind], cluster: &Cluster) -
     faults
 }
 
-/// Time in which a machine that was hurt comes back: until then it counts.
+/// Time for a machine to recover from a fault, during which it still counts against the budget.
 const RECOVERY_TIME: Duration = Duration::from_millis(700);
 
 fn is_within_budget(faults: &[Fault], new: &Fault, role: Role, role_size: usize, cluster: &Cluster) -> bool {
-    // A move hurts nobody, and is meant to coincide with faults that do.
+    // A move does not reduce availability, and is meant to overlap with faults that do.
     if new.kind == Kind::Move {
         return true;
     }
@@ -240,13 +236,13 @@ fn is_within_budget(faults: &[Fault], new: &Fault, role: Role, role_size: usize,
         .filter(|fault| fault.kind.loses_data())
         .map(|fault| fault.machine)
         .collect();
-    // What hits everybody comes alone.
+    // A blackout never overlaps another fault.
     if overlapping.any(|fault| fault.kind == Kind::Blackout || new.kind == Kind::Blackout) {
         return false;
     }
     let limit = match role {
         Role::Node => FAULTY_NODES_MAX,
-        // A single replica or gateway may end: then nothing is served until it is back.
+        // A sole replica or gateway may fail too; the cluster is then unavailable until it is back.
         Role::Meta => (cluster.voters() - 1) / 2,
         Role::Gateway => role_size - 1,
     };

@@ -16,14 +16,14 @@ use tokio::time::{Instant, sleep};
 /// A move that takes longer has stalled.
 const MOVE_TIMEOUT: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// A replica has noticed an injected panic, exited and been restarted within this.
+/// Time allowed for a replica to notice an injected panic, exit and be restarted.
 pub const PANIC_RESTART: Duration = Duration::from_secs(2);
 
 fn data_directory(cluster: &Cluster, machine: Machine) -> PathBuf {
     Path::new(&cluster.dir(machine)).join("data")
 }
 
-/// Takes a volume snapshot of a running replica, lets it run on for a while, and restarts it from the snapshot.
+/// Takes a volume snapshot of a running replica, lets the replica run for `after`, and restarts it from the snapshot.
 pub async fn roll_back(cluster: &Cluster, machine: Machine, after: Duration) -> Result<()> {
     let data = data_directory(cluster, machine);
     let snapshot = data.with_extension("snapshot");
@@ -41,7 +41,7 @@ pub async fn roll_back(cluster: &Cluster, machine: Machine, after: Duration) -> 
     Ok(())
 }
 
-/// Keeps holes, because the stores preallocate large files.
+/// Copies and flushes a file or directory tree. Preserves holes, because the stores preallocate large files.
 fn copy_durably(from: &Path, to: &Path) -> io::Result<()> {
     let metadata = fs::metadata(from)?;
     if metadata.is_dir() {

@@ -1,4 +1,4 @@
-//! One run in this process: a cluster starts, clients work on it while it is hurt, all is mended, and everything has to be there.
+//! Runs one seed in this process: starts a cluster, runs clients while faults are injected, heals the faults, and verifies all data.
 
 use crate::cluster::{Cluster, ClusterSize};
 use crate::inject::inject;
@@ -30,39 +30,34 @@ use tenfour_types::bugs::RAFT_PANIC_FILE;
 use tokio::task::{JoinSet, LocalSet};
 use tokio::time::{Instant, sleep};
 
-/// Panics of any simulated thread: where, and what.
+/// Location and message of each panic in a simulated thread.
 static PANICS: Mutex<Vec<String>> = Mutex::new(Vec::new());
 
-/// What to play.
 #[derive(Clone, Debug)]
 pub struct RunOptions {
-    /// How long the clients work, of simulated time.
+    /// Duration of the client load, in simulated time.
     pub load: Duration,
-    /// The cluster.
     pub size: ClusterSize,
-    /// Clients of each gateway.
+    /// Number of clients per gateway.
     pub clients: usize,
-    /// The longest body, bytes.
+    /// Maximum object size.
     pub bytes_max: u64,
-    /// Whether they use a bucket that keeps versions too.
+    /// Whether clients also use a versioned bucket.
     pub versions: bool,
-    /// What may go wrong.
     pub faults: FaultSpec,
-    /// What the servers multiply their timeouts and pauses by.
+    /// Factor applied to the servers' timeouts and delays.
     pub time_scale: TimeScale,
 }
 
-/// What came of a run.
 pub struct RunResult {
-    /// What the clients saw.
+    /// The operations as observed by the clients.
     pub history: Vec<Record>,
-    /// What was broken.
+    /// The faults that were injected.
     pub faults: Vec<Fault>,
-    /// Promises that were not kept.
     pub violations: Vec<Violation>,
 }
 
-/// Plays it, from a simulated thread.
+/// Runs one seed. Must be called from a simulated thread.
 pub fn run_seed(seed: u64, options: &RunOptions) -> Result<RunResult> {
     std::panic::set_hook(Box::new(|panic| {
         let text = panic.to_string();
@@ -72,7 +67,7 @@ pub fn run_seed(seed: u64, options: &RunOptions) -> Result<RunResult> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let local = LocalSet::new();
     let result = runtime.block_on(local.run_until(run_workload(seed, options)));
-    // Nothing is ended in order: the world ends with this process.
+    // Skip orderly shutdown: the process is about to exit.
     std::mem::forget((runtime, local));
     result
 }
@@ -95,7 +90,7 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
         workers.spawn_local(worker.run(load_start + options.load));
     }
     let end = load_start + options.load;
-    // In less time nothing expires.
+    // A shorter load would end before any object expires.
     let expires = options.versions && options.load >= 2 * expiry::DAY;
     let mut days = JoinSet::new();
     if expires {
@@ -114,28 +109,28 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
     let faults = plan(seed, options.load, &options.faults, &cluster);
     let incomplete = inject(&cluster, &metadata, &faults, load_start).await;
     workers.join_all().await;
-    // A change of rights that is still under way is in no history, though gateways may follow it.
+    // Wait for permission changes in flight: gateways may already apply them, but they are not in the history yet.
     guests.join_all().await;
     kernel::trace_note("all faults have ended; reading everything back");
-    // An object's age counts from what its gateway's clock said.
+    // An object's age depends on the clock of the gateway that stored it.
     let are_clocks_correct = faults.iter().all(|fault| fault.kind != Kind::Clock);
     let check_history = || {
         let mut history = journal.records();
         history.extend(expiry::possible_expirations(&history, are_clocks_correct));
         checks::check(&history)
     };
-    // Before the reads, during which what is replaced here is collected.
+    // Write before reading, so that the overwritten data is garbage-collected during the reads.
     let mut violations = write_all(&endpoints, &journal, seed).await;
     violations.extend(read_all(&endpoints, &journal, seed).await.1);
     violations.extend(check_history());
     violations.extend(elections.await?.violations);
     violations.extend(incomplete.iter().map(|error| Violation::new("I7", format!("{error:#}"))));
-    // What is lost does not come back, and would only be waited for.
+    // Skip this after a violation: lost data does not come back, so the wait would only time out.
     if violations.is_empty() {
         kernel::trace_note("everything was read back; waiting for all stripes to be intact");
         days.abort_all();
         let may_have_lost_data = faults.iter().any(|fault| fault.kind.loses_data());
-        // An object whose shards were collected by mistake is in no stripe that is looked at: only who reads it misses them.
+        // An object whose stripes were collected by mistake has no stripe rows to check, so only a read detects the loss.
         let read = async || read_all(endpoints.get(..1).unwrap_or_default(), &journal, seed).await.1;
         let final_checks = verify_quiescent(&cluster, options.size.metas, may_have_lost_data, read).await;
         violations.extend(final_checks.unwrap_or_else(|error| vec![convergence_violation(&error)]));
@@ -158,10 +153,9 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
     Ok(RunResult { history, faults, violations })
 }
 
-/// Waits until the cluster has come to rest, has everything `read` once more, ends it, and compares its disks with what metadata names.
+/// Waits for the cluster to converge, calls `read` once more, stops the cluster, and compares its disks with the metadata.
 ///
-/// A disk that damaged a log may have lost tombstones. What these buried is in no index, and comes back to a node that has to build its
-/// index again; then it has to be found to be garbage once more.
+/// A disk that corrupted its log may have lost tombstones. The shards that they covered are in no index, but reappear when the node rebuilds its index, and must then be garbage-collected again.
 async fn verify_quiescent(
     cluster: &Cluster,
     metas: usize,
@@ -189,12 +183,12 @@ async fn verify_quiescent(
     }
 }
 
-/// Whether something was found, and nothing but what takes up space: whatever else is wrong would be forgotten with a second try.
+/// Returns whether there are violations and all of them are uncollected garbage (I6). A retry would hide any other kind.
 fn is_only_garbage(found: &[Violation]) -> bool {
     !found.is_empty() && found.iter().all(|violation| violation.invariant == "I6")
 }
 
-/// Every gateway, once it serves; the first one gets the buckets.
+/// Waits until every gateway serves, creates the buckets, and returns an endpoint for each gateway.
 async fn endpoints(cluster: &Cluster, with_versions: bool) -> Result<Vec<Endpoint>> {
     let (access_key, secret_key) = tenfour_chaos::cluster::KEYS;
     let (versions, mut endpoints) = (VersionRegistry::default(), Vec::new());

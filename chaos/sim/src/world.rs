@@ -1,4 +1,4 @@
-//! The process of one seed, from both sides: how it is started and read, and what it does.
+//! The child process that runs one seed: how the parent spawns it and reads its result, and the child's entry point.
 
 use crate::Arguments;
 use crate::cluster::ClusterSize;
@@ -15,34 +15,34 @@ use std::time::Duration;
 use tenfour_chaos::load::history::{Outcome as Saw, Record};
 use tenfour_types::bugs::ENV_VAR;
 
-/// Marks the line with the digest.
+/// Prefix of the output line that carries the digest.
 const DIGEST_PREFIX: &str = "digest ";
-/// A world that computed for so long, and for so many times its load, will not end.
+/// CPU time limit of a run, as a fixed part and a multiple of the load duration. A run that exceeds it is considered stuck.
 const CPU_TIME_MAX: (Duration, u32) = (Duration::from_secs(60), 60);
-/// Records of a key that are shown.
+/// Maximum number of history records printed per key.
 const SHOWN_MAX: usize = 40;
 
-/// The process of a seed, as its parent sees it.
+/// The parent's handle to the process that runs a seed.
 pub struct SeedProcess {
     seed: u64,
     child: Child,
 }
 
-/// What came of a seed.
+/// The result of running one seed.
 pub struct Outcome {
-    /// For people: one line, and more where a promise was broken.
+    /// Human-readable report: one line, plus details of any violations.
     pub text: String,
-    /// Steps, and what they come to.
+    /// Number of steps and their digest.
     pub digest: String,
-    /// Whether every promise was kept.
+    /// Whether all invariants held.
     pub passed: bool,
 }
 
 impl SeedProcess {
-    /// Starts the world of a seed; its steps are written down where that is asked for.
+    /// Spawns the process for a seed. If `trace` is given, its steps are logged to that file.
     pub fn start(arguments: &Arguments, seed: u64, trace: Option<&Path>) -> Result<Self> {
         let mut command = Command::new(std::env::current_exe()?);
-        // Of the same length for every seed, and without an environment: where the stack and the heap begin depends on them.
+        // Use fixed-length arguments and an empty environment, because stack and heap addresses depend on them.
         command.env_clear().args(["--world", "--seed", &format!("{seed:020}")]);
         command.args(["--load-s", &arguments.load_s.to_string(), "--metas", &arguments.metas.to_string()]);
         command.args([
@@ -78,7 +78,6 @@ impl SeedProcess {
         Ok(Self { seed, child })
     }
 
-    /// Waits for its end.
     pub fn wait(self) -> Result<Outcome> {
         let output = self.child.wait_with_output()?;
         let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
@@ -93,7 +92,7 @@ impl SeedProcess {
     }
 }
 
-/// The seed is played in this process; says whether every promise was kept.
+/// Runs the seed in this process. Returns whether all invariants held.
 pub fn run_in_process(arguments: &Arguments) -> Result<bool> {
     let seed = arguments.seed.context("--world requires --seed")?;
     let options = RunOptions {
@@ -124,7 +123,7 @@ pub fn run_in_process(arguments: &Arguments) -> Result<bool> {
     Ok(result.violations.is_empty())
 }
 
-/// A line for a run; where a promise was broken, what was seen of the object, and how to see it again.
+/// Formats a one-line summary. After a violation, adds the affected keys' histories and the command to reproduce it.
 fn summary(seed: u64, result: &RunResult, now: Duration, arguments: &Arguments) -> String {
     let unknown = result.history.iter().filter(|record| matches!(record.outcome, Saw::Unknown(_))).count();
     let mut text = format!(

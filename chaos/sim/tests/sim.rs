@@ -1,4 +1,4 @@
-//! What the simulation says can be repeated: the same seed twice is the same, step by step.
+//! Tests that the simulation is deterministic, and runs it end to end.
 #![cfg(target_arch = "x86_64")]
 
 use std::process::Command;
@@ -10,7 +10,7 @@ fn run(arguments: &[&str]) -> (bool, String) {
     (output.status.success(), text)
 }
 
-/// Two processes play the seed; here what they wrote down is compared too, byte for byte.
+/// Runs a seed twice, and compares the traces byte for byte.
 #[test]
 fn same_seed_gives_identical_trace() {
     let dir = tempfile::tempdir().expect("a folder");
@@ -25,7 +25,7 @@ fn same_seed_gives_identical_trace() {
     assert!(one == other, "the traces differ");
 }
 
-/// All machines at once: what fewer than 14 nodes, or no majority of the metadata replicas, had made durable is gone for good.
+/// Cuts power to all machines at once, which exposes any write acknowledged before it was durable on 14 nodes and a majority of the metadata replicas.
 #[test]
 fn blackout_loses_no_data() {
     let (passed, text) = run(&["--seed", "1", "--seeds", "4", "--load-s", "1", "--faults", "blackout"]);

@@ -1,7 +1,6 @@
-//! Whether the cluster served while it had to (I7): with no more hurt than it must bear, a request through a gateway that is itself well is
-//! answered; and when all is mended, everything is read again, and every endpoint takes an object.
+//! Checks availability (I7). While faults stay within the tolerated budget, requests through a healthy gateway must succeed. After all faults are healed, all data must be readable, and every endpoint must accept a write.
 //!
-//! A gateway that was hurt is excused until it has had time to come back, and everybody is while more was broken than the cluster can bear.
+//! Failures through a faulted gateway are excused until it has had time to recover. All failures are excused while the faults exceed the budget.
 
 use crate::checks::Violation;
 use crate::faults::InjectedFault;
@@ -15,25 +14,25 @@ use std::collections::VecDeque;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// After the last fault, everything is served again within this time.
+/// Time after the last fault within which all requests must be served again.
 pub const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
-/// Where all together took longer, without a failure, a request that fails is still tried again for this.
+/// Minimum retry time for each request, which applies once the whole pass has used up its deadline.
 const REQUEST_RETRY_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long after a fault its victim may still fail, µs: a process that ended twice is started again after some seconds.
+/// Time after a fault during which its victim may still fail. A process that exited twice is restarted only after several seconds.
 const RESTART_GRACE_US: u64 = 25_000_000;
-/// How long a gateway may that ends once more in its next life, µs.
+/// Grace period for a gateway that exits once more after its restart.
 const DOUBLE_RESTART_GRACE_US: u64 = 60_000_000;
-/// How long everybody may, after too much was broken, µs.
+/// Grace period for all gateways after a fault that exceeds the budget.
 const FULL_RESTART_GRACE_US: u64 = 40_000_000;
-/// Clients from this number on have a bad line, or are none of the load.
+/// Clients numbered from here on use a faulty connection, or are not part of the load.
 pub const FIRST_PROXIED_CLIENT: u16 = 900;
-/// The number of the first client that reads at the end, and of the first that writes.
+/// First client numbers of the final read pass and the final write pass.
 const FIRST_READER: u16 = 1000;
 const FIRST_WRITER: u16 = 1500;
-/// What failed at the end is tried again after this.
+/// Delay between retries in the final passes.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// The requests that should have been served, as one violation with the first of them.
+/// Reports all unexcused request failures as one violation, which describes the first.
 pub fn check(history: &[Record], faults: &[InjectedFault]) -> Option<Violation> {
     let is_failure = |record: &&Record| {
         record.client < FIRST_PROXIED_CLIENT
@@ -77,7 +76,7 @@ fn overlaps<'a>(record: &Record, faults: impl Iterator<Item = &'a InjectedFault>
     })
 }
 
-/// Reads every key and every version through every endpoint, and lists; returns how many reads went well, and what was not served in time.
+/// Reads and lists every key and version through every endpoint. Returns the number of successful reads, and a violation for each read that did not succeed in time.
 pub async fn read_all(endpoints: &[Endpoint], journal: &Journal, seed: u64) -> (usize, Vec<Violation>) {
     let (mut verified, mut unread) = (0, Vec::new());
     let end = Instant::now() + RECOVERY_TIMEOUT;
@@ -103,14 +102,14 @@ pub async fn read_all(endpoints: &[Endpoint], journal: &Journal, seed: u64) -> (
     (verified, unread)
 }
 
-/// To read each version that was listed.
+/// Returns a read action for each listed version.
 fn versions_of(outcome: Outcome) -> Vec<(String, Action)> {
     let Outcome::ListedVersions(listed) = outcome else { return Vec::new() };
     let known = listed.into_iter().filter(|entry| entry.version != Value::default());
     known.map(|entry| (entry.key, Action::GetVersion(entry.version))).collect()
 }
 
-/// Stores an object through every endpoint; returns what was not taken in time. A cluster that only reads is not mended.
+/// Stores an object through every endpoint, since a read-only cluster has not recovered. Returns a violation for each write that did not succeed in time.
 pub async fn write_all(endpoints: &[Endpoint], journal: &Journal, seed: u64) -> Vec<Violation> {
     let mut rejected = Vec::new();
     let end = Instant::now() + RECOVERY_TIMEOUT;
@@ -124,7 +123,7 @@ pub async fn write_all(endpoints: &[Endpoint], journal: &Journal, seed: u64) -> 
     rejected
 }
 
-/// Asks until it is done, and until `end` at most.
+/// Retries an action until it succeeds or the deadline passes.
 async fn retry_until(
     worker: &mut Worker,
     key: &str,
@@ -180,7 +179,7 @@ mod tests {
 
     #[tokio::test]
     async fn write_that_never_succeeds_is_a_violation() {
-        // Nobody listens there any more.
+        // The listener is dropped at once, so the port is closed.
         let closed = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
         let address = format!("http://{closed}");
         let endpoint =

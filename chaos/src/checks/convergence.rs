@@ -1,7 +1,6 @@
-//! Whether every live stripe comes back to full width by itself (I5), and garbage is collected (I6), asked of the cluster while it runs.
+//! Checks on a running cluster that every live stripe returns to full width without intervention (I5), and that garbage is collected (I6).
 //!
-//! What metadata thinks comes first, since it costs little; when that is whole, the nodes read and verify every shard, and what they find
-//! damaged on the way is theirs to mend.
+//! The metadata is checked first, because that is cheap. Once it shows full width, the nodes read and verify every shard, and repair any damage that they find.
 
 use crate::checks::Violation;
 use crate::checks::replicas;
@@ -23,20 +22,17 @@ use tenfour_types::limits::DATA_SHARDS;
 use tenfour_types::{NodeId, StripeRow};
 use tokio::time::{Instant, sleep};
 
-/// A node has looked through all its copies after this number of rounds: one may have been under way, and one not been told of yet.
+/// Number of GC rounds after which a node has certainly scanned all its shards: one may have been in progress, and one not yet reported.
 const ROUNDS: u64 = 3;
-/// After the last fault, every stripe is back to full width within this time.
+/// Time after the last fault within which every stripe must be back to full width.
 pub const REPAIR_TIMEOUT: Duration = Duration::from_secs(90);
-/// When nobody writes any more, the garbage is collected within this time.
+/// Time after the last write within which garbage must be collected.
 const GC_TIMEOUT: Duration = Duration::from_secs(90);
-/// How often the cluster is asked.
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
 
-/// What metadata knows of all stripes.
+/// A snapshot of the cluster map and all stripe rows.
 pub struct StripeTable {
-    /// The map.
     pub map: ClusterMap,
-    /// Every stripe.
     pub rows: Vec<StripeRow>,
 }
 
@@ -48,20 +44,19 @@ impl StripeTable {
     }
 }
 
-/// How a cluster came to rest.
+/// The result of waiting for a cluster to converge.
 pub struct Convergence {
-    /// What metadata says then, or why it does not.
+    /// The final stripe table, or the error from reading it.
     pub table: Result<StripeTable>,
-    /// How long it took until every stripe was whole, or why it took longer than it may.
+    /// Time until every stripe was intact, or the reason for the timeout.
     pub repaired: Result<Duration>,
-    /// Whether the garbage was collected, if that was wanted.
+    /// The result of waiting for garbage collection; `Ok` if that was not requested.
     pub collected: Result<()>,
-    /// What the metadata replicas do not agree on.
+    /// Differences between the metadata replicas.
     pub replica_mismatches: Vec<Violation>,
 }
 
 impl Convergence {
-    /// What breaks a promise.
     pub fn violations(&self) -> Vec<Violation> {
         let degraded = self.repaired.as_ref().err();
         let degraded = degraded
@@ -76,12 +71,12 @@ impl Convergence {
     }
 }
 
-/// Of a cluster that cannot even be asked.
+/// Returns the violation for a cluster that could not be queried at all.
 pub fn convergence_violation(error: &anyhow::Error) -> Violation {
     Violation::new("I7", format!("the cluster did not converge: {error:#}"))
 }
 
-/// Asks again and again what is `left` to wait for, until it is nothing, for `patience` at most; how long it took.
+/// Polls `pending` until it returns `None`, and returns the elapsed time. On timeout, fails with the last reason.
 async fn wait_while(
     timeout: Duration,
     mut pending: impl AsyncFnMut() -> Result<Option<String>>,
@@ -100,8 +95,7 @@ async fn wait_while(
     }
 }
 
-/// Waits until the garbage is collected: nothing that was replaced is held back for readers any more, and every node has looked through
-/// all its copies since.
+/// Waits until garbage is collected: no replaced data is still held for readers, and every node has scanned all its shards since.
 async fn wait_for_collectors(metadata: &Metadata) -> Result<Duration> {
     let mut first = BTreeMap::new();
     wait_while(GC_TIMEOUT, async || {
@@ -115,11 +109,11 @@ async fn wait_for_collectors(metadata: &Metadata) -> Result<Duration> {
     .await
 }
 
-/// A node that has not looked through its copies since it was `first` asked, if there is one.
+/// Describes a node that has not completed a full scan since its round count in `first`, if there is one.
 fn lagging_node(first: &mut BTreeMap<NodeId, u64>, now: &BTreeMap<NodeId, u64>) -> Option<String> {
     let is_behind = |(node, gc_rounds): (&NodeId, &u64)| {
         let first = first.entry(*node).or_insert(*gc_rounds);
-        // One that was restarted counts from nothing.
+        // A restarted node counts from zero again.
         *first = *gc_rounds.min(first);
         (*gc_rounds < *first + ROUNDS).then(|| format!("{node} has not finished scanning its shards"))
     };
@@ -130,7 +124,7 @@ fn lagging_node(first: &mut BTreeMap<NodeId, u64>, now: &BTreeMap<NodeId, u64>) 
     }
 }
 
-/// What waits to be let go in some group, if anything does.
+/// Describes replaced data that some metadata group has not released yet, if there is any.
 async fn pending_release(metadata: &Metadata) -> Result<Option<String>> {
     for group in metadata.index_groups() {
         let response = metadata.query(group, IndexQuery::PendingRelease).await?;
@@ -147,7 +141,7 @@ async fn pending_release(metadata: &Metadata) -> Result<Option<String>> {
     Ok(None)
 }
 
-/// How often each node has looked through all its copies.
+/// Returns the number of GC rounds that each node has completed.
 async fn gc_rounds(metadata: &Metadata) -> Result<BTreeMap<NodeId, u64>> {
     match metadata.cluster_query(ClusterQuery::Status).await? {
         ClusterResponse::Status(status) => {
@@ -157,7 +151,7 @@ async fn gc_rounds(metadata: &Metadata) -> Result<BTreeMap<NodeId, u64>> {
     }
 }
 
-/// As [`converge`], of a cluster of processes.
+/// Runs [`converge`] against a cluster of real processes.
 pub async fn wait(cluster: &Cluster, timeout: Duration, collected: bool) -> Result<Convergence> {
     let gateway = internal_gateway(&cluster_section_of(&cluster.dir)?, Fabric::Auto).await?;
     let convergence = converge(&gateway, METAS as usize, timeout, collected).await;
@@ -165,7 +159,7 @@ pub async fn wait(cluster: &Cluster, timeout: Duration, collected: bool) -> Resu
     Ok(convergence)
 }
 
-/// Waits until every stripe has 14 whole shards at home; returns how long that took.
+/// Waits until every stripe has 14 intact shards on their home targets. Returns the elapsed time.
 pub async fn wait_until_intact(cluster: &Cluster, timeout: Duration) -> Result<Duration> {
     let gateway = internal_gateway(&cluster_section_of(&cluster.dir)?, Fabric::Auto).await?;
     let elapsed = wait_while(timeout, async || repair_pending(&gateway).await).await;
@@ -177,7 +171,7 @@ pub async fn wait_until_intact(cluster: &Cluster, timeout: Duration) -> Result<D
 pub async fn wait_until_readable(cluster: &Cluster, timeout: Duration) -> Result<Duration> {
     let section = cluster_section_of(&cluster.dir)?;
     wait_while(timeout, async || {
-        // Started in each attempt, since that needs the metadata too.
+        // Start a gateway in each attempt, because starting one also needs the metadata service.
         let gateway = internal_gateway(&section, Fabric::Auto).await?;
         let found = async { widths(&gateway, &all_stripes(gateway.metadata()).await?).await }.await;
         gateway.shutdown().await;
@@ -188,8 +182,7 @@ pub async fn wait_until_readable(cluster: &Cluster, timeout: Duration) -> Result
     .await
 }
 
-/// Waits until every stripe has 14 whole shards at home, for `patience` at most, and then, if that is wanted, until the
-/// garbage is `collected`; then compares so many metadata replicas. It asks through a gateway that serves nobody.
+/// Waits up to `timeout` until every stripe has 14 intact shards on their home targets, and optionally until garbage is collected. Then compares the `replicas` metadata replicas. `gateway` is an internal gateway that serves no clients.
 pub async fn converge(gateway: &Gateway, replicas: usize, timeout: Duration, collected: bool) -> Convergence {
     let repaired = wait_while(timeout, async || repair_pending(gateway).await).await;
     let collected = if collected { wait_for_collectors(gateway.metadata()).await.map(drop) } else { Ok(()) };
@@ -202,7 +195,7 @@ pub async fn converge(gateway: &Gateway, replicas: usize, timeout: Duration, col
     }
 }
 
-/// What is missing, if anything is.
+/// Describes the outstanding repair work, if there is any.
 async fn repair_pending(gateway: &Gateway) -> Result<Option<String>> {
     let StripeTable { map, rows } = StripeTable::read(gateway.metadata()).await?;
     let (full, groups) = (map.groups_at_full_width(), map.groups.len());

@@ -1,8 +1,6 @@
-//! What the disks hold, compared with what metadata names, after all processes have ended: every live stripe has its 14 shards (I5), and no other
-//! shard takes up space (I6).
+//! Compares the disks with the metadata after all processes have stopped: every live stripe must have its 14 shards (I5), and no other shard may take up space (I6).
 //!
-//! It reads the segment files from end to end, by the formats of `docs/ON_DISK.md`, and asks no index: what only an index knows is not
-//! there.
+//! Segment files are scanned in full, following `docs/ON_DISK.md`. Indexes are ignored, so state that exists only in an index does not count.
 
 use crate::checks::Violation;
 use crate::checks::convergence::StripeTable;
@@ -16,9 +14,9 @@ use tenfour_node::store::{FIRST_RECORD, SegmentHeader, ShardKey, Superblock, sup
 use tenfour_types::record::{ShardHeader, Stamp, header_bytes};
 use tenfour_types::{ShardIndex, TargetId};
 
-/// Records and segments are aligned to this, bytes.
+/// Alignment of records and segments.
 const BLOCK_BYTES: usize = 4096;
-/// So many faults are told one by one.
+/// Maximum number of missing or damaged shards that are reported individually.
 const REPORTED_MAX: usize = 8;
 
 /// A copy of a shard on a disk.
@@ -27,28 +25,27 @@ struct ShardCopy {
     generation: u64,
     sequence: u64,
     record_bytes: usize,
-    /// Whether every block is what its header says.
+    /// Whether every block matches its checksum in the header.
     is_intact: bool,
 }
 
-/// What the disks of a cluster hold.
+/// The result of comparing a cluster's disks with its metadata.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DiskReport {
-    /// Stripes that metadata names.
+    /// Number of stripes in the metadata.
     pub stripes: usize,
-    /// Stripes with 14 whole shards where they belong.
+    /// Stripes with 14 intact shards on the expected targets.
     pub intact: usize,
-    /// Copies that nobody names.
+    /// Shard copies that the metadata does not reference.
     pub orphans: usize,
-    /// What these take, bytes.
     pub orphan_bytes: u64,
-    /// What all copies take, bytes.
+    /// Total size of all shard copies.
     pub bytes: u64,
-    /// What is missing or damaged, as sentences; the first few.
+    /// Descriptions of the first few missing or damaged shards.
     pub missing: Vec<String>,
 }
 
-/// What the disks of the cluster in `folder` hold, and what of that breaks a promise. Disks that cannot be read do too.
+/// Compares the disks of the cluster in `dir` with `table`, and returns the report and its violations. An unreadable disk is a violation too.
 pub fn check(dir: &Path, table: &StripeTable, no_orphans: bool) -> (DiskReport, Vec<Violation>) {
     match compare(dir, table) {
         Ok(report) => {
@@ -62,7 +59,7 @@ pub fn check(dir: &Path, table: &StripeTable, no_orphans: bool) -> (DiskReport, 
     }
 }
 
-/// Reads all disks of the cluster in `folder` and compares.
+/// Reads all disks of the cluster in `dir`, and compares them with `table`.
 pub fn compare(dir: &Path, table: &StripeTable) -> Result<DiskReport> {
     let mut targets: BTreeMap<TargetId, HashMap<ShardKey, ShardCopy>> = BTreeMap::new();
     std::thread::scope(|scope| {
@@ -80,7 +77,7 @@ pub fn compare(dir: &Path, table: &StripeTable) -> Result<DiskReport> {
     Ok(evaluate(targets, table))
 }
 
-/// The folders of all nodes' targets.
+/// Returns the target directories of all nodes.
 fn dirs(cluster: &Path) -> Result<Vec<PathBuf>> {
     let mut target_dirs = Vec::new();
     for node in std::fs::read_dir(cluster)? {
@@ -126,9 +123,9 @@ fn evaluate(
         }
         report.intact += usize::from(intact == row.digests.len());
     }
-    // What is on a disk that was given up stays there: nobody writes to it any more, not even to bury something.
+    // A lost target gets no more writes, not even tombstones, so its leftover shards are not orphans.
     targets.retain(|target, _| !table.map.is_lost(*target));
-    // Backups of the metadata are in no table, and not in the way.
+    // Metadata backups have no stripe rows, and are not orphans.
     let left = targets.values().flatten().filter(|(key, _)| !key.stripe.is_backup()).map(|(_, copy)| copy);
     (report.orphans, report.orphan_bytes) =
         left.fold((0, 0), |(count, bytes), copy| (count + 1, bytes + copy.record_bytes as u64));
@@ -148,7 +145,6 @@ impl fmt::Display for DiskReport {
 }
 
 impl DiskReport {
-    /// What breaks a promise.
     pub fn violations(&self, no_orphans: bool) -> Vec<Violation> {
         let mut violations = Vec::new();
         if self.intact < self.stripes {
@@ -165,13 +161,13 @@ impl DiskReport {
     }
 }
 
-/// What a segment says, in the order in which it was written: a copy came, or others were buried.
+/// An entry in a segment: a stored shard copy, or tombstones for earlier ones.
 enum SegmentEvent {
     Stored(ShardKey, ShardCopy),
     Tombstoned(Vec<Tombstone>),
 }
 
-/// The copies on a target that are not buried, as a node finds them that has lost its index.
+/// Returns a target's shard copies that are not tombstoned, as a node would find them when rebuilding its index.
 fn read_target(dir: &Path, superblock: &Superblock) -> Result<HashMap<ShardKey, ShardCopy>> {
     let mut events = BTreeMap::new();
     for entry in std::fs::read_dir(dir)? {
@@ -200,8 +196,7 @@ fn read_target(dir: &Path, superblock: &Superblock) -> Result<HashMap<ShardKey, 
     Ok(copies)
 }
 
-/// Its steps, by their sequences. A record without a whole head is none, for nodes too: nobody can find it, and its space becomes free with
-/// its segment's.
+/// Collects a segment's events by sequence number. Skips records with a damaged header, as nodes do: they cannot be found, and their space is freed with the segment.
 fn read_segment(segment: &[u8], superblock: &Superblock, events: &mut BTreeMap<u64, SegmentEvent>) {
     let headers = [0, BLOCK_BYTES].into_iter().filter_map(|at| SegmentHeader::from_bytes(segment.get(at..)?));
     let ours = headers.filter(|header| header.target_generation == superblock.generation);

@@ -32,19 +32,16 @@ const SAMPLES_IN_A_ROW: usize = 3;
 /// Writes must fail without exception for this long, in µs. Gateways need a moment to reconnect after an outage.
 const OUTAGE_MIN: u64 = 10_000_000;
 
-/// How many more failures of each kind are survived; `None` if too many have happened already.
+/// Number of further failures of each kind that the cluster survives; `None` if too many have already occurred.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Losses {
-    /// Nodes.
     pub nodes: Option<usize>,
-    /// Disks.
     pub disks: Option<usize>,
-    /// Metadata replicas.
     pub replicas: Option<usize>,
 }
 
 impl Losses {
-    /// The claim of a model that promises nothing.
+    /// The claim of a model that guarantees nothing.
     pub const NONE: Self = Self { nodes: None, disks: None, replicas: None };
 
     fn claimed_by(health: &Health) -> Self {
@@ -102,11 +99,11 @@ fn survived<D: Ord>(shards: &[Vec<TargetId>], domain_of: impl Fn(TargetId) -> D)
 pub struct Sample {
     /// When the query started, in µs.
     pub started: u64,
-    /// When it ended.
+    /// When the query ended, in µs.
     pub ended: u64,
     /// Whether the state was `ok`.
     pub is_ok: bool,
-    /// What the model said may be lost.
+    /// The losses that the model claimed to tolerate.
     pub claimed: Losses,
     /// An upper bound that held throughout the query.
     pub bound: Losses,
@@ -159,7 +156,7 @@ fn down(cluster: &Cluster) -> BTreeSet<(String, String)> {
     cluster.names.iter().filter_map(down).collect()
 }
 
-/// The first overstatement, and the first outage during which the model was `ok`.
+/// Reports the first overstatement, and the first outage during which the model was `ok`.
 pub fn check(samples: &[Sample], history: &[Record], faults: &[InjectedFault]) -> Vec<Violation> {
     let overstates = |run: &&[Sample]| run.iter().all(|sample| sample.claimed.exceeds(sample.bound));
     let overstated = samples.windows(SAMPLES_IN_A_ROW).find(overstates).map(|run| {
@@ -172,7 +169,7 @@ pub fn check(samples: &[Sample], history: &[Record], faults: &[InjectedFault]) -
     overstated.into_iter().chain(outage).collect()
 }
 
-/// A stretch between two times in which writes through working gateways kept failing, and none succeeded.
+/// Finds a period between `from` and `to` in which writes through healthy gateways kept failing, and none succeeded.
 fn outage(from: u64, to: u64, history: &[Record], faults: &[InjectedFault]) -> Option<Violation> {
     let is_put = |record: &&Record| {
         matches!(record.action, Action::Put { .. }) && record.client < FIRST_PROXIED_CLIENT
@@ -224,7 +221,7 @@ pub async fn drill(cluster: &Cluster, metadata: &Metadata, seed: u64) -> Result<
     Ok(names)
 }
 
-/// The nodes and replicas that may be lost, as soon as the model gives both numbers.
+/// Waits until the model reports both numbers, and returns how many nodes and replicas may be lost.
 async fn claim(metadata: &Metadata) -> Result<(usize, usize)> {
     let end = Instant::now() + RECOVERY_TIMEOUT;
     loop {

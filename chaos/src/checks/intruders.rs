@@ -1,7 +1,6 @@
-//! Clients that nobody wants: some with a wrong secret or a stale URL, whom every gateway has to refuse (I10), and some that break off in the
-//! middle of a body or send it a byte at a time, of whose objects nothing may ever be seen (I4).
+//! Misbehaving clients. Requests with a wrong secret or an expired URL must be rejected by every gateway (I10). Uploads that are aborted mid-body, or trickled a byte at a time and never finished, must never become visible (I4).
 //!
-//! They speak to one gateway over HTTP, as anybody could, beside the load and under the same faults. A gateway that is not there refuses too.
+//! Each client talks to one gateway over plain HTTP, alongside the load and under the same faults. An unreachable gateway is not a violation.
 
 use crate::checks::Violation;
 use crate::cluster::KEYS;
@@ -20,32 +19,30 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout};
 
-/// Between two of their requests.
+/// Range of pauses between an intruder's requests.
 const PAUSE_MS: std::ops::Range<u64> = 100..600;
-/// A presigned URL holds for a second, and is used so long after it was made.
+/// Delay before using a presigned URL that is valid for one second.
 const STALE_AFTER: Duration = Duration::from_millis(2500);
-/// How long an answer is waited for.
+/// Request timeout.
 const TIMEOUT: Duration = Duration::from_secs(15);
-/// The longest body that is begun, bytes.
+/// Maximum declared size of an aborted upload.
 const BYTES_MAX: u64 = 3 << 20;
-/// So many bytes are sent one by one, at most, with this pause after each.
+/// Maximum number of bytes trickled one at a time, and the pause after each.
 const DRIPS: (u32, Duration) = (6, Duration::from_secs(1));
-/// The number of the first of them.
+/// Client number of the first intruder.
 const FIRST_CLIENT: u16 = 2000;
 
-/// What came of them.
 #[derive(Clone, Debug, Default)]
 pub struct IntruderReport {
-    /// Requests that were refused as they had to be.
+    /// Requests that were correctly rejected.
     pub rejected: usize,
-    /// Bodies that were broken off.
+    /// Uploads that were aborted mid-body.
     pub aborted: usize,
-    /// Requests that should have been refused and were not.
+    /// Requests that should have been rejected but were not.
     pub violations: Vec<Violation>,
 }
 
 impl IntruderReport {
-    /// Both together.
     pub fn merge(&mut self, other: Self) {
         self.rejected += other.rejected;
         self.aborted += other.aborted;
@@ -53,7 +50,7 @@ impl IntruderReport {
     }
 }
 
-/// A client that speaks to one gateway.
+/// A misbehaving client of one gateway.
 pub struct Intruder {
     number: u16,
     bucket: Bucket,
@@ -65,7 +62,7 @@ pub struct Intruder {
 }
 
 impl Intruder {
-    /// The `number`-th, at a gateway's address.
+    /// Creates intruder `number` for the gateway at `address`.
     pub fn new(
         number: u16,
         address: &str,
@@ -79,7 +76,7 @@ impl Intruder {
         Ok(Self { number, bucket, journal, versions, random, sequence: 0, report: IntruderReport::default() })
     }
 
-    /// Goes on until then.
+    /// Sends requests until `end`.
     pub async fn run(mut self, end: Instant) -> IntruderReport {
         while Instant::now() < end {
             match self.random.random_range(0..3) {
@@ -96,7 +93,7 @@ impl Intruder {
         keys().choose(&mut self.random).cloned().unwrap_or_default()
     }
 
-    /// Asks for something with a URL that must not be good for anything.
+    /// Sends a request with an invalid presigned URL, and checks that it is rejected.
     async fn send_unauthorized(&mut self, description: &str, secret: &str, wait: Duration) {
         let (key, credentials) = (self.key(), Credentials::new(KEYS.0, secret));
         let validity = Duration::from_secs(if wait.is_zero() { 60 } else { 1 });
@@ -114,7 +111,7 @@ impl Intruder {
             read_status(&mut stream).await
         };
         match timeout(TIMEOUT, request).await {
-            // Whoever may do nothing learns nothing either: not whether the object is there.
+            // A 404 is a violation too: an unauthorised client must not learn whether the object exists.
             Ok(Ok(status)) if status < 400 || status == 404 => {
                 let text = format!("{method} {key} {description} returned status {status}");
                 let at = self.journal.now();
@@ -125,7 +122,7 @@ impl Intruder {
         }
     }
 
-    /// Begins to store an object and goes away before it is there: it never will be.
+    /// Starts a PUT, and disconnects before the body is complete. The object must never appear.
     async fn abort_upload(&mut self) {
         self.sequence += 1;
         let (key, bytes) = (self.key(), self.random.random_range(1000..BYTES_MAX));
@@ -159,7 +156,7 @@ impl Intruder {
     }
 }
 
-/// Sends the head of a request for a URL.
+/// Connects, and sends the request line and headers.
 async fn send_head(method: &str, url: &str, bytes: u64) -> Result<TcpStream> {
     let (host, path) =
         url.strip_prefix("http://").and_then(|rest| rest.split_once('/')).context("not an HTTP URL")?;
@@ -172,7 +169,7 @@ async fn send_head(method: &str, url: &str, bytes: u64) -> Result<TcpStream> {
     Ok(stream)
 }
 
-/// The status of the answer.
+/// Reads the response's status code.
 async fn read_status(stream: &mut TcpStream) -> Result<u16> {
     let mut line = [0; 12];
     stream.read_exact(&mut line).await?;

@@ -1,8 +1,6 @@
-//! Whether a listing shows what it must and nothing that it must not, key by key.
+//! Checks listings key by key against the history of writes.
 //!
-//! Only what is certain counts: a key must be there when its PUT was acknowledged before the listing began and no DELETE can have come after it;
-//! it must not when its DELETE was and no PUT can have come after it. A listed version must have been stored there, and not certainly
-//! replaced before the listing began. What ran at the same time, or has an unknown outcome, excuses either.
+//! Only definite errors are reported. A key must be listed if its PUT was acknowledged before the listing started and no DELETE can have followed it. It must not be listed if its DELETE was acknowledged and no PUT can have followed it. A listed version must have been stored under that key, and not definitely replaced before the listing started. Concurrent operations, and those with an unknown outcome, allow either result.
 
 use crate::checks::versions::{is_impossible, is_removed, latest_effect_time, may_be_removed};
 use crate::load::history::{Action, Outcome, Record};
@@ -10,7 +8,7 @@ use crate::load::value::Value;
 use crate::load::versioned::is_versioned;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Judges every listing of a history; each fault as a sentence, with the listing.
+/// Checks every listing in a history. Returns a description of each error, with the listing's record.
 pub fn check(history: &[Record]) -> Vec<(String, Record)> {
     let mut writes: BTreeMap<&str, Vec<&Record>> = BTreeMap::new();
     for record in history.iter().filter(|record| may_have_happened(record)) {
@@ -45,7 +43,7 @@ fn may_have_happened(record: &Record) -> bool {
     record.action.is_write() && is_possible && !is_impossible(record)
 }
 
-/// Why a key that is not listed must be.
+/// Returns an error description if a key that the listing omits should have been listed.
 fn check_missing(writes: &[&Record], listing: &Record) -> Option<String> {
     let persists = |put: &&&Record| match put.action {
         Action::Put { value, .. } => {
@@ -66,7 +64,7 @@ fn check_missing(writes: &[&Record], listing: &Record) -> Option<String> {
     (!may_be_gone).then(|| "is missing, although it was stored earlier and not deleted".to_owned())
 }
 
-/// Why a version that is listed must not be.
+/// Returns an error description if a listed version should not have been listed.
 fn check_listed(writes: &[&Record], listing: &Record, listed: Value) -> Option<String> {
     let is_match = |write: &&&Record| matches!(write.action, Action::Put { value, .. } if value == listed);
     let Some(put) = writes.iter().find(is_match).filter(|put| put.began <= listing.ended) else {

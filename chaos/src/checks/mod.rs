@@ -1,4 +1,4 @@
-//! The judgement of a history by all of its checkers.
+//! The invariant checkers, and `check`, which runs the history-based ones.
 
 pub mod availability;
 pub mod convergence;
@@ -16,25 +16,24 @@ use register::Verdict;
 use serde::Serialize;
 use std::collections::BTreeMap;
 
-/// A promise that was not kept.
+/// A violated invariant.
 #[derive(Clone, Debug, Serialize)]
 pub struct Violation {
-    /// Which: an invariant of `docs/TESTING.md`.
+    /// Id of the invariant in `docs/TESTING.md`, such as `I2`.
     pub invariant: &'static str,
-    /// What happened.
     pub text: String,
-    /// When, µs; 0 when that makes no sense.
+    /// Time of the violation in µs, or 0 if it has none.
     pub at: u64,
 }
 
 impl Violation {
-    /// A broken promise, at no moment in particular.
+    /// Creates a violation without a timestamp.
     pub fn new(invariant: &'static str, text: String) -> Self {
         Self { invariant, text, at: 0 }
     }
 }
 
-/// Every promise that a history shows broken, and those that could not be judged.
+/// Returns all violations in a history. A check that could not be decided counts as a violation.
 pub fn check(history: &[Record]) -> Vec<Violation> {
     let mut violations = Vec::new();
     for record in history {
@@ -67,7 +66,7 @@ pub fn check(history: &[Record]) -> Vec<Violation> {
     violations
 }
 
-/// What the search found of an object or a version, if that breaks a promise.
+/// Converts the linearizability verdict for an object or version into a violation, unless it passed.
 fn to_violation(subject: &str, verdict: Verdict) -> Option<Violation> {
     let (reason, record) = match verdict {
         Verdict::Linearizable => return None,

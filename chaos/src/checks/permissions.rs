@@ -1,13 +1,12 @@
-//! Whether a right is gone everywhere at once when that was acknowledged, and there when it was given (I12).
+//! Checks that granting or revoking a permission takes effect on all gateways as soon as it is acknowledged (I12).
 //!
-//! A request is judged by every state of its rights in which it may have been decided: the one that was acknowledged last before it began, and
-//! those that were asked for before it ended.
+//! A request is checked against every permission state that it may have seen: the last one acknowledged before it started, and any requested before it ended.
 
 use crate::checks::Violation;
 use crate::load::history::{Action, Outcome, Record};
 use std::collections::BTreeMap;
 
-/// Every request of a guest or visitor that should have been refused, or served.
+/// Reports each guest or visitor request that was wrongly allowed or wrongly denied.
 pub fn check(history: &[Record]) -> Vec<Violation> {
     let mut buckets: BTreeMap<&str, (Vec<&Record>, Vec<&Record>)> = BTreeMap::new();
     for record in history {
@@ -25,7 +24,7 @@ pub fn check(history: &[Record]) -> Vec<Violation> {
 fn check_requests(mut changes: Vec<&Record>, requests: &[&Record]) -> Vec<Violation> {
     changes.sort_by_key(|change| change.began);
     let is_certain = |change: &&Record| change.outcome == Outcome::Done;
-    // What nobody knows of may happen at any time from then on, or never, and what came after it says nothing.
+    // A change with an unknown outcome may take effect at any later time, or never, so the changes after it prove nothing.
     let certain = changes.iter().take_while(|change| is_certain(change)).count();
     let known = changes.get(..=certain).unwrap_or(&changes);
     let wrong = |request: &&Record| {
@@ -51,7 +50,7 @@ fn check_requests(mut changes: Vec<&Record>, requests: &[&Record]) -> Vec<Violat
     requests.iter().filter_map(wrong).collect()
 }
 
-/// Whether it is allowed once this was done.
+/// Returns whether `request` is allowed after `change`.
 fn allows(change: &Action, request: &Action) -> bool {
     match (change, request) {
         (Action::Allow, Action::Use) => true,

@@ -1,33 +1,28 @@
-//! Whether the operations on one key are those of a register: read, write, write on a condition, delete, each at one moment between its
-//! request and its answer.
+//! Checks that the operations on one key are linearizable as a register with read, write, conditional write and delete.
 //!
-//! The search keeps, along time, every state that the register can be in and which open operations made it so (just-in-time linearization,
-//! Lowe 2017; the test of Wing and Gong 1993). An operation whose outcome is unknown stays open for ever. A situation is dropped when another in the same
-//! state used no operation that it did not use: what has not happened yet may still never happen. Unknown writes that differ in nothing that anybody
-//! saw are used in the order in which they began.
-//! Where versions are kept, a write covers the one before, and when the newest is removed for ever, the one below it is there again: any that no
-//! other is certain to have covered. A delete marker is a version that is read as nothing.
-//! Not here: what bytes mean. A version that nobody stored never gets into a history as something seen.
+//! The search walks the history in time order, and tracks every possible register value together with the open operations that produced it (just-in-time linearization, Lowe 2017; based on Wing and Gong 1993). An operation with an unknown outcome stays open forever. A search state is dropped if another has the same value and has applied only a subset of its unknown operations, since those need never take effect. Unknown writes that no client could tell apart are applied in the order in which they started.
+//!
+//! With versioning, a write hides the previous version. Permanently removing the newest version exposes an earlier one: any that no other write definitely superseded. A delete marker is a version that reads as absent. Contents are checked elsewhere: a version that was never stored is never recorded as observed.
 
 use crate::load::history::{Action, Condition, Outcome, Record};
 use crate::load::value::Value;
 use std::collections::{BTreeSet, HashMap, HashSet, VecDeque};
 
-/// More situations than this at one moment are not followed: the key is reported as undecided, which is no success.
+/// Maximum number of search states at one point. Beyond it the key is reported as undecided, which counts as a failure.
 const STATES_MAX: usize = 200_000;
 
-/// What the search found.
+/// The result of the linearizability search.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Verdict {
-    /// There is an order that explains all of it.
+    /// Some order explains all operations.
     Linearizable,
-    /// There is none; no order explains this operation together with all before it.
+    /// No order explains this operation together with all earlier ones.
     Violation(Box<Record>),
-    /// The search was given up at this operation.
+    /// The search gave up at this operation.
     Undecided(Box<Record>),
 }
 
-/// What an operation does to the register, and needs of it.
+/// An operation's precondition and effect on the register.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 enum Effect {
     Write { new: Option<Value>, condition: Condition },
@@ -40,18 +35,18 @@ struct Operation<'a> {
     effect: Effect,
     record: &'a Record,
     completes: bool,
-    /// The unknown operation before it that does the same: used first.
+    /// The previous unknown operation with the same effect, which must be applied first.
     after: Option<usize>,
 }
 
-/// The register, and which of the open operations have happened.
+/// The register's value, and the open operations that have been applied.
 #[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord, Debug)]
 struct SearchState {
     state: Option<Value>,
     applied: BTreeSet<usize>,
 }
 
-/// Judges the records of one key, in any order; the object does not exist at first.
+/// Checks the records of one key, given in any order. The object is initially absent.
 pub fn check(records: &[&Record]) -> Verdict {
     let operations = operations(records);
     let mut events: Vec<(u64, bool, usize)> = Vec::new();
@@ -61,7 +56,7 @@ pub fn check(records: &[&Record]) -> Verdict {
             events.push((operation.record.ended, true, number));
         }
     }
-    // At one and the same moment requests come before answers: what may overlap does.
+    // At equal timestamps, requests sort before responses, so such operations count as concurrent.
     events.sort_unstable();
     let (mut open, mut completed) = (BTreeSet::new(), BTreeSet::new());
     let mut states = HashSet::from([SearchState { state: None, applied: BTreeSet::new() }]);
@@ -87,7 +82,7 @@ pub fn check(records: &[&Record]) -> Verdict {
 
 fn operations<'a>(records: &[&'a Record]) -> Vec<Operation<'a>> {
     let mut observed: HashSet<Value> = records.iter().filter_map(|record| observed_value(record)).collect();
-    // What is certain to have been there may be missed by who looks, when it was removed although it had not expired.
+    // Treat acknowledged versions that may expire as observed, so that a read can detect a removal before expiry.
     let done = records.iter().filter(|record| record.outcome == Outcome::Done);
     let done: HashSet<Value> = done.filter_map(|record| record.action.adds()).collect();
     let expiring = records.iter().filter_map(|record| match record.action {
@@ -102,7 +97,7 @@ fn operations<'a>(records: &[&'a Record]) -> Vec<Operation<'a>> {
     let mut operations = Vec::new();
     for record in sorted {
         let Some((mut effect, completes)) = effect(record) else { continue };
-        // What an unknown write needed may be gone when it is first seen: below a version that was removed.
+        // With removals, an unknown write may first be observed when a newer version is removed, and its precondition may no longer hold by then.
         if let Effect::Write { condition, .. } = &mut effect
             && has_removals
             && !completes
@@ -116,7 +111,7 @@ fn operations<'a>(records: &[&'a Record]) -> Vec<Operation<'a>> {
     operations
 }
 
-/// The version that a record speaks of as being there or having been there.
+/// Returns the version that a record observed or refers to as existing.
 fn observed_value(record: &Record) -> Option<Value> {
     match (&record.action, &record.outcome) {
         (_, Outcome::Saw(observed)) => *observed,
@@ -125,7 +120,7 @@ fn observed_value(record: &Record) -> Option<Value> {
     }
 }
 
-/// Versions that nobody saw are one and the same to everybody who looked, and so are markers.
+/// Maps all unobserved versions to one value, and all unobserved markers to another, since no client can tell them apart.
 fn anonymize(effect: Effect, observed: &HashSet<Value>) -> Effect {
     match effect {
         Effect::Write { new: Some(value), condition } if !observed.contains(&value) => {
@@ -138,7 +133,7 @@ fn anonymize(effect: Effect, observed: &HashSet<Value>) -> Effect {
     }
 }
 
-/// What a record means for the register, and whether it ended; nothing when it certainly did not happen, or is judged elsewhere.
+/// Returns a record's effect on the register, and whether the operation completed. Returns `None` if it definitely had no effect, or is checked elsewhere.
 fn effect(record: &Record) -> Option<(Effect, bool)> {
     let write = match record.action {
         Action::GetVersion(_) | Action::HeadVersion(_) => return None,
@@ -159,7 +154,7 @@ fn effect(record: &Record) -> Option<(Effect, bool)> {
     }
 }
 
-/// The states after an effect; none when it cannot happen in this one.
+/// Returns the possible register values after `effect`; empty if the effect is impossible in `state`.
 fn apply(
     effect: Effect,
     state: Option<Value>,
@@ -181,7 +176,7 @@ fn apply(
     if is_possible { vec![after] } else { Vec::new() }
 }
 
-/// What can be the newest version when `top` is removed: each that is there, unless another began after it had ended.
+/// Returns the versions that can be the newest after `top` is removed: each remaining one, unless another write started after it completed.
 fn underlying_versions(
     operations: &[Operation<'_>],
     completed: &BTreeSet<usize>,
@@ -206,9 +201,9 @@ fn underlying_versions(
     if newest.is_empty() { vec![None] } else { newest.into_iter().collect() }
 }
 
-/// Every situation in which `number` has happened, reached from `now` by open operations; `None` when there are too many.
+/// Returns every state reachable from `states` through open operations in which operation `number` has been applied, or `None` if there are too many.
 ///
-/// One that is dominated (see [`VisitedStates`]) is not followed: whatever comes of it comes of the other too.
+/// Dominated states (see [`VisitedStates`]) are not expanded, since the dominating state leads to the same outcomes.
 fn reachable_states(
     operations: &[Operation<'_>],
     (open, completed): (&BTreeSet<usize>, &BTreeSet<usize>),
@@ -217,7 +212,7 @@ fn reachable_states(
 ) -> Option<Vec<SearchState>> {
     let mut reached = Vec::new();
     let mut known = VisitedStates::default();
-    // In the order of the number of operations that were used, so that the least comes first.
+    // Start with the states that have applied the fewest operations, so that dominating states are visited first.
     let mut next: VecDeque<SearchState> = VecDeque::new();
     let mut states: Vec<SearchState> = states.into_iter().collect();
     states.sort_by_key(|config| config.applied.len());
@@ -252,8 +247,7 @@ fn reachable_states(
     Some(reached)
 }
 
-/// Situations that were met. One is dominated by another in the same state, with the same of those operations that will be answered, that used no
-/// other of the rest.
+/// The visited search states. A state is dominated by another that has the same value, the same completing operations, and a subset of its unknown operations.
 #[derive(Default)]
 struct VisitedStates {
     groups: HashMap<SearchState, Vec<BTreeSet<usize>>>,
@@ -261,7 +255,7 @@ struct VisitedStates {
 }
 
 impl VisitedStates {
-    /// Adds one; false when it is dominated.
+    /// Records a state. Returns false if it is dominated.
     fn add(&mut self, config: &SearchState, operations: &[Operation<'_>]) -> bool {
         let completes = |number: &usize| operations.get(*number).is_some_and(|operation| operation.completes);
         let (completed, unknown): (BTreeSet<usize>, BTreeSet<usize>) =
@@ -276,7 +270,7 @@ impl VisitedStates {
     }
 }
 
-/// Drops a situation when another, in the same state and with the same of those operations that will be answered, used fewer of the others.
+/// Removes dominated states (see `VisitedStates`).
 fn without_dominated(configs: Vec<SearchState>, operations: &[Operation<'_>]) -> HashSet<SearchState> {
     let completes = |number: &usize| operations.get(*number).is_some_and(|operation| operation.completes);
     let mut groups: HashMap<SearchState, Vec<BTreeSet<usize>>> = HashMap::new();

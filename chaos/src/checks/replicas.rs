@@ -1,7 +1,6 @@
-//! What the metadata replicas say of themselves (I8): nobody ever sees two leaders in one term, a replica that was hurt votes again soon, and
-//! at the same entry all have the same state.
+//! Checks the metadata replicas (I8): no term has two leaders, a faulted replica soon votes again, and all replicas have the same state at the same log entry.
 //!
-//! The first two are watched while the cluster runs, by asking every replica again and again; the last is asked when it has calmed down.
+//! The first two are checked by polling every replica during the run, and the last once the cluster is quiescent.
 
 use crate::checks::Violation;
 use crate::load::workload::Journal;
@@ -11,30 +10,29 @@ use tenfour_metadata_client::{Metadata, MetadataStatus};
 use tenfour_types::{HostPort, MetaGroupId};
 use tokio::time::{Instant, sleep};
 
-/// How often the replicas are asked who leads.
+/// Interval between polls of the replicas.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// After so long there was a moment at which all replicas voted in every group: no fault hurts one for longer.
+/// Maximum time without a moment at which all replicas vote in every group. No fault affects a replica for longer.
 const VOTING_TIMEOUT: Duration = Duration::from_secs(60);
-/// Replicas that are asked at rest come to the same entry within this, or when they are asked so often: where each has many rows, it takes long to answer.
+/// Timeout and minimum number of attempts for idle replicas to reach the same log entry. Both must be exceeded, because digests of large tables are slow.
 const CATCH_UP_LIMIT: (Duration, u32) = (Duration::from_secs(20), 4);
 
-/// Who led which group in which term.
+/// The observed leader of each group and term.
 #[derive(Clone, Debug, Default)]
 pub struct Elections {
     leaders: BTreeMap<(MetaGroupId, u64), u64>,
-    /// When all replicas last voted, µs; counted again once it was too long ago.
+    /// When all replicas were last voting, in µs. Also reset when a violation is reported.
     last_all_voting: u64,
-    /// What nobody may ever see.
     pub violations: Vec<Violation>,
 }
 
 impl Elections {
-    /// How many terms had a leader, over all groups.
+    /// Returns the number of terms that had a leader, over all groups.
     pub fn terms(&self) -> usize {
         self.leaders.len()
     }
 
-    /// Looks on until then at a service of so many replicas.
+    /// Polls a metadata service with `replicas` replicas until `end`.
     pub async fn watch(metadata: Metadata, replicas: usize, journal: Journal, end: Instant) -> Self {
         let mut seen = Self { last_all_voting: journal.now(), ..Self::default() };
         while Instant::now() < end {
@@ -79,7 +77,7 @@ impl Elections {
     }
 }
 
-/// Compares the tables of all replicas, group by group, at the same entry. Nothing may write meanwhile.
+/// Compares the tables of all replicas, group by group, at the same log entry. There must be no concurrent writes.
 pub async fn compare(metadata: &Metadata, replicas: usize) -> Vec<Violation> {
     let mut violations = Vec::new();
     for group in std::iter::once(MetaGroupId(0)).chain(metadata.index_groups()) {
@@ -104,7 +102,7 @@ pub async fn compare(metadata: &Metadata, replicas: usize) -> Vec<Violation> {
     violations
 }
 
-/// Whether all have the same; nothing when they are at different entries, or not all there.
+/// Checks that all digests are equal. Returns `None` if a replica is missing, or if they are at different log entries.
 fn compare_digests(digests: &[(HostPort, u64, [u8; 16])], replicas: usize) -> Option<Result<(), String>> {
     let indexes: BTreeSet<u64> = digests.iter().map(|(_, index, _)| *index).collect();
     if digests.len() < replicas || indexes.len() != 1 {

@@ -1,7 +1,6 @@
-//! Whether versions are what they were and are there for as long as they must, whatever becomes of their key.
+//! Checks that object versions never change, and exist for as long as they must, regardless of other writes to their key.
 //!
-//! Each version by itself is a register that is written once and deleted once at most ([`version_histories`]). Locked versions are never removed (I11). A listing
-//! of versions is judged as those of keys are: by what is certain.
+//! Each version is modelled as a register that is written once and deleted at most once ([`version_histories`]). Locked versions are never removed (I11). Version listings, like key listings, are checked only against what is certain.
 
 use crate::checks::Violation;
 use crate::checks::availability::FIRST_PROXIED_CLIENT;
@@ -10,39 +9,39 @@ use crate::load::value::Value;
 use crate::load::versioned::{Lock, lock_of};
 use std::collections::BTreeMap;
 
-/// The last moment at which a write can have happened.
+/// Returns the latest time at which a write can have taken effect.
 pub fn latest_effect_time(write: &Record) -> u64 {
     if write.outcome == Outcome::Done { write.ended } else { u64::MAX }
 }
 
-/// Whether a version is certainly gone for ever when a listing begins.
+/// Whether the version was certainly removed before the listing started.
 pub fn is_removed(writes: &[&Record], version: Value, listing: &Record) -> bool {
     writes
         .iter()
         .any(|write| write.action.removes() == Some(version) && latest_effect_time(write) < listing.began)
 }
 
-/// Whether it may be gone when the listing ends.
+/// Whether the version may have been removed before the listing ended.
 pub fn may_be_removed(writes: &[&Record], version: Value, listing: &Record) -> bool {
     writes.iter().any(|write| write.action.removes() == Some(version) && write.began <= listing.ended)
 }
 
-/// Whether this removal has to be refused: it is one of a locked version, by somebody who may not.
+/// Whether the record is a removal that must be rejected, because the version is locked and the request cannot bypass the lock.
 fn is_forbidden(record: &Record) -> bool {
     let Action::RemoveVersion { version, bypass } = record.action else { return false };
     let holds = |lock| !(bypass && lock == Lock::Governance);
     !version.is_marker() && lock_of(&record.key).is_some_and(holds)
 }
 
-/// Whether it cannot have happened, although nobody knows: a removal that has to be refused.
+/// Whether the record is a forbidden removal with an unknown outcome, which therefore cannot have taken effect.
 pub fn is_impossible(record: &Record) -> bool {
     is_forbidden(record) && matches!(record.outcome, Outcome::Unknown(_))
 }
 
-/// What a version is by itself, an object or a marker: whoever reads it compares it with what it was.
+/// Value of a version's register while the version (an object or a delete marker) exists. Readers verify the content themselves.
 const PRESENT: Value = Value(1);
 
-/// What became of each version that was asked for by its id, in the words of a key that has one version only.
+/// Returns the history of each version that was requested by id, expressed as operations on an unversioned key.
 pub fn version_histories(history: &[Record]) -> Vec<(&str, Value, Vec<Record>)> {
     let mut histories: BTreeMap<(&str, Value), Vec<Record>> = BTreeMap::new();
     for record in history.iter().filter(|record| !is_impossible(record)) {
@@ -65,13 +64,13 @@ pub fn version_histories(history: &[Record]) -> Vec<(&str, Value, Vec<Record>)> 
             ..record.clone()
         });
     }
-    // Of the others, nobody saw more than the search of their key does.
+    // Skip versions that were only written: the check of their key already covers them.
     let is_seen = |record: &Record| !matches!(record.action, Action::Put { .. });
     let seen = histories.into_iter().filter(|(_, records)| records.iter().any(is_seen));
     seen.map(|((key, version), records)| (key, version, records)).collect()
 }
 
-/// Every removal that should have been refused, or should not have been, and every fault of a listing of versions.
+/// Reports removals that were wrongly accepted or wrongly rejected, and errors in version listings.
 pub fn check(history: &[Record]) -> Vec<Violation> {
     let mut keys: BTreeMap<&str, Vec<&Record>> = BTreeMap::new();
     let is_possible = |record: &&Record| matches!(record.outcome, Outcome::Done | Outcome::Unknown(_));
@@ -108,7 +107,7 @@ pub fn check(history: &[Record]) -> Vec<Violation> {
     violations
 }
 
-/// What is wrong with the answer to a removal; a version that was gone already is removed again without a word.
+/// Checks the response to a removal. Removing a version that was already removed succeeds silently.
 fn check_removal(record: &Record, writes: &[&Record]) -> Option<&'static str> {
     let version = record.action.removes()?;
     let is_other = |write: &&&Record| {
@@ -118,7 +117,7 @@ fn check_removal(record: &Record, writes: &[&Record]) -> Option<&'static str> {
         Outcome::Done if is_forbidden(record) && !writes.iter().any(|write| is_other(&write)) => {
             Some("removed a locked version")
         }
-        // A bad line may change what proves who asks.
+        // The faulty proxy may corrupt a request's credentials, so its clients can be rejected legitimately.
         Outcome::Refused if !is_forbidden(record) && record.client < FIRST_PROXIED_CLIENT => {
             Some("was rejected, although the version is not locked")
         }
@@ -126,7 +125,7 @@ fn check_removal(record: &Record, writes: &[&Record]) -> Option<&'static str> {
     }
 }
 
-/// What is wrong with the versions of one key in a listing.
+/// Checks the versions of one key in a listing, and returns the first problem found.
 fn check_listed(listed: &[&ListedVersion], writes: &[&Record], listing: &Record) -> Option<String> {
     let adds = |version: Value| writes.iter().find(|write| write.action.adds() == Some(version));
     for write in writes.iter().filter(|write| latest_effect_time(write) < listing.began) {
@@ -136,7 +135,7 @@ fn check_listed(listed: &[&ListedVersion], writes: &[&Record], listing: &Record)
             return Some(format!("{version:?} is missing, although it was added earlier and not removed"));
         }
     }
-    // Markers of which nobody knows who made them are left out.
+    // Skip delete markers that cannot be attributed to a request.
     let known: Vec<&&ListedVersion> =
         listed.iter().filter(|entry| entry.version != Value::default()).collect();
     for (at, entry) in known.iter().enumerate() {

@@ -1,6 +1,6 @@
-//! What a disk does to stored bytes without a word: bits change, a write never gets there, or gets to another place.
+//! Silent disk corruption: bit flips, lost writes and misdirected writes.
 //!
-//! Only segment files are touched: what they hold is what a target cannot rebuild by itself.
+//! Only segment files are corrupted, because they hold the data that a target cannot rebuild by itself.
 
 use anyhow::{Context, Result, bail};
 use rand::RngExt;
@@ -11,16 +11,16 @@ use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-/// Bits that are flipped at once: most of what a busy disk holds is of objects that were replaced, and few hit what is read.
+/// Bits flipped per fault. Most data on a busy disk belongs to replaced objects, so few flips hit data that is read.
 const FLIPS: usize = 1000;
-/// How many places are tried for some that hold data.
+/// Maximum number of random offsets probed in search of data.
 const PROBES_MAX: usize = 10_000;
-/// What a disk writes as a whole, bytes.
+/// Size of an atomic disk write.
 const BLOCK_BYTES: usize = 4096;
-/// Blocks that are lost at once, at most.
+/// Maximum number of blocks lost per fault.
 const LOST_MAX: usize = 8;
 
-/// The segment files of a target, in their order.
+/// Returns a target's segment files, sorted.
 fn segments(target: &Path) -> Result<Vec<PathBuf>> {
     let is_segment =
         |path: &PathBuf| path.file_name().is_some_and(|name| name.to_string_lossy().starts_with("segment-"));
@@ -36,7 +36,7 @@ fn open(segment: &Path) -> Result<File> {
     opened.with_context(|| format!("failed to open {}", segment.display()))
 }
 
-/// Flips bits where there is data; says how many.
+/// Flips bits in non-zero bytes of the segments, and returns a summary.
 pub fn flip_bits(target: &Path, random: &mut StdRng) -> Result<String> {
     let open = |path: PathBuf| {
         let file = open(&path)?;
@@ -64,18 +64,16 @@ pub fn flip_bits(target: &Path, random: &mut StdRng) -> Result<String> {
     Ok(format!("{flipped} bits in {} segments", segments.len()))
 }
 
-/// What a target held at a moment.
+/// A point-in-time copy of a target's segments.
 pub struct DiskSnapshot(BTreeMap<PathBuf, Vec<u8>>);
 
 impl DiskSnapshot {
-    /// Does it now.
     pub fn take(target: &Path) -> Result<Self> {
         let read = |path: PathBuf| Ok((path.clone(), std::fs::read(path)?));
         Ok(Self(segments(target)?.into_iter().map(read).collect::<Result<_>>()?))
     }
 
-    /// Some blocks that were written since are what they were then; of those that go astray, what was written is found elsewhere in their
-    /// segment. Says how many.
+    /// Reverts some blocks that were written since the snapshot. With `misdirect`, their new content is written to another block of the same segment. Returns a summary.
     pub fn lose_writes(&self, misdirect: bool, random: &mut StdRng) -> Result<String> {
         let mut written = Vec::new();
         for (path, then) in &self.0 {

@@ -1,4 +1,4 @@
-//! Faults, done to the processes, files and network of a cluster as planned, with what was done and when.
+//! Injects planned faults into a cluster's processes, files and network, and records what was done and when.
 
 pub mod corruption;
 pub mod proxy;
@@ -26,42 +26,40 @@ use tenfour_report::stripes::all_stripes;
 use tenfour_types::{ShardIndex, StripeRow};
 use tokio::time::{Instant, sleep, sleep_until};
 
-/// How long a slow process is paused, and then runs.
+/// Duty cycle of a throttled process: time paused, then time running.
 const SLOW: (Duration, Duration) = (Duration::from_millis(80), Duration::from_millis(20));
-/// A folder into which a process still writes is removed so many times.
+/// Attempts to remove a directory that a process is still writing to.
 const REMOVE_ATTEMPTS: usize = 50;
-/// A gateway ends at a named point when it comes there for this time at the latest: 14 shards are sent one by one.
+/// Maximum number of hits of a crash point before the gateway crashes there. Large enough for the 14 shards, which are sent one by one.
 const CRASH_POINT_HITS_MAX: u32 = 15;
 
-/// A fault that was done.
+/// Record of a fault injection.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct InjectedFault {
-    /// What.
     pub kind: Kind,
-    /// To whom.
+    /// Name of the affected process.
     pub victim: String,
-    /// When it began, µs.
+    /// Start time in µs.
     pub at: u64,
-    /// When it ended, µs: of a pause or a cut; else the same.
+    /// End time in µs, for faults that last, such as pauses and partitions; otherwise the start time.
     pub until: u64,
-    /// What exactly, or why not.
+    /// Details of the fault, or the reason why it was not injected.
     pub note: String,
-    /// Whether it was done at all.
+    /// Whether the fault was actually injected.
     pub happened: bool,
 }
 
-/// What ends a fault that lasts.
+/// The action that ends a lasting fault.
 enum Undo {
     None,
-    /// Nothing, but until then it is woken and paused by turns.
+    /// The process is alternately paused and resumed until the fault ends.
     StopThrottling(Pid),
     RestoreSpace(PathBuf),
     Resume(Pid),
     Heal(Partition),
 }
 
-/// Does all that is planned, counted from now, and returns when the last pause and the last cut are over.
-/// A metadata replica is often hurt while it leads, whichever was planned: no other is hurt at that time.
+/// Injects the planned faults, timed from now, and returns when the last one has ended. A fault planned for a metadata replica is often redirected to a current leader, which is safe because no other replica has a fault at that time.
 pub async fn inject(
     cluster: &Cluster,
     metadata: &Metadata,
@@ -111,25 +109,25 @@ pub async fn inject(
     all
 }
 
-/// Whether the other replicas are a majority of every group.
+/// Whether every group keeps its majority if one replica loses its store.
 async fn can_lose_a_store(metadata: &Metadata) -> bool {
     metadata.status().await.is_ok_and(|status| status.tolerated_failures() >= Some(1))
 }
 
-/// Whether every stripe can still lose what a plan takes.
+/// Whether every stripe can survive as many node losses as a plan may cause.
 async fn can_lose_shards(metadata: &Metadata) -> bool {
     let rows = all_stripes(metadata).await;
     rows.is_ok_and(|rows| rows.iter().all(|row| is_spread(&metadata.map(), row)))
 }
 
-/// Whether a stripe can be read without any two of the nodes that hold its shards.
+/// Whether a stripe remains readable after losing any two of the nodes that hold its shards.
 fn is_spread(map: &ClusterMap, row: &StripeRow) -> bool {
     let target = |index| row.override_for(index).or_else(|| map.home(row, index));
     let nodes = ShardIndex::all().filter_map(|index| map.node_of(target(index)?));
     node_tolerance(nodes) >= Some(NODES_DAMAGED_MAX)
 }
 
-/// The process of the replica that leads one of the groups. One that was wiped has another id than it began with.
+/// Returns the process name of the leader of a random group. It is matched by address, because a wiped replica gets a new id.
 async fn leader(cluster: &Cluster, metadata: &Metadata, random: &mut StdRng) -> Option<String> {
     let status = metadata.status().await.ok()?;
     let group = *metadata.index_groups().choose(random)?;
@@ -191,7 +189,7 @@ fn start_fault(
     }
 }
 
-/// Lets a process run for a part of the time only.
+/// Throttles a process by alternately stopping and continuing it.
 async fn slow_down(pid: Pid, duration: Duration) {
     let end = Instant::now() + duration;
     while Instant::now() < end && kill_process(pid, Signal::STOP).is_ok() {
@@ -203,7 +201,7 @@ async fn slow_down(pid: Pid, duration: Duration) {
     }
 }
 
-/// Gives a small disk so many bytes; with none it keeps what it holds, and takes no more.
+/// Resizes a small disk, but not below its used size: zero makes the disk full.
 fn resize(disk: &Path, bytes: u64) -> Result<()> {
     let status = rustix::fs::statvfs(disk).with_context(|| format!("failed to stat {}", disk.display()))?;
     let used = (status.f_blocks - status.f_bfree) * status.f_frsize;
@@ -216,15 +214,14 @@ fn resize(disk: &Path, bytes: u64) -> Result<()> {
     Ok(())
 }
 
-/// Cuts a process off from all others, or from some, in both directions or in one.
+/// Partitions a process from some or all of the others, in one or both directions.
 fn cut(cluster: &Cluster, fault: &PlannedFault, number: u16, random: &mut StdRng) -> Result<(Undo, String)> {
     let network = cluster.network.as_ref().context("network isolation is not enabled")?;
     let victim = fault.victim.as_str();
     let mut peers: Vec<&str> =
         cluster.names.iter().map(String::as_str).filter(|name| *name != victim).collect();
     match random.random_range(0..6) {
-        // A leader that its clients still reach, and its followers do not, has old answers; one that cannot answer has done what it
-        // was asked for.
+        // Cut off one role only. A leader that its clients can reach but its followers cannot has stale state; one that cannot respond has still executed the request.
         0..3 => {
             let roles = if victim.starts_with("gateway") { ["meta", "node"] } else { ["meta", "gateway"] };
             let role = *roles.choose(random).unwrap_or(&"meta");
@@ -252,7 +249,7 @@ fn cut(cluster: &Cluster, fault: &PlannedFault, number: u16, random: &mut StdRng
     ))
 }
 
-/// Takes a folder away from under its process.
+/// Removes a directory while its process is running.
 pub fn wipe(target: &Path) -> Result<String> {
     if is_mounted(target) {
         let output =
@@ -264,20 +261,20 @@ pub fn wipe(target: &Path) -> Result<String> {
     }
     let moved = target.with_file_name(format!("wiped-{}", rand::random::<u32>()));
     std::fs::rename(target, &moved).with_context(|| format!("failed to move {}", target.display()))?;
-    // Its process may still create files there.
+    // Retry, because the process may still be creating files in the directory.
     let removed = (0..REMOVE_ATTEMPTS).map(|_| std::fs::remove_dir_all(&moved)).find(Result::is_ok);
     removed.with_context(|| format!("failed to remove {}", moved.display()))??;
     Ok("removed its directory while it was running".to_owned())
 }
 
-/// Whether a folder is a disk of its own.
+/// Whether the directory is a mount point.
 pub fn is_mounted(dir: &Path) -> bool {
     let device = |path: &Path| std::fs::metadata(path).ok().map(|found| found.dev());
     let parent_device = dir.parent().and_then(device);
     device(dir).is_some_and(|device| parent_device.is_some_and(|parent_device| parent_device != device))
 }
 
-/// Waits until so many processes run; how long that took.
+/// Waits until `processes` processes are running, and returns the time taken.
 pub async fn wait_for_processes(cluster: &Cluster, processes: usize, timeout: Duration) -> Result<Duration> {
     let started = Instant::now();
     while cluster.pids().len() < processes {

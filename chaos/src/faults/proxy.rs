@@ -1,6 +1,6 @@
-//! A bad line between clients and a gateway: it delays, breaks connections, and flips bits of what is sent to the gateway.
+//! A faulty proxy between clients and a gateway: it delays data, drops connections, and flips bits in requests.
 //!
-//! What comes back is delayed and broken off, and never changed: nothing but TCP protects a part of an object that is read over HTTP.
+//! Responses are delayed and truncated but never corrupted, because only TCP protects a range of an object that is read over HTTP.
 
 use anyhow::{Context, Result};
 use rand::rngs::StdRng;
@@ -11,22 +11,22 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-/// What is passed on at once, bytes.
+/// Maximum size of a forwarded chunk.
 const CHUNK_BYTES: usize = 64 << 10;
-/// Of so many pieces one is held back, one starts a break of the connection, and one, on its way to the gateway, is changed.
+/// Odds per chunk (one in N) of a delay, of dropping the connection, and of a bit flip (requests only).
 const FAULT_ONE_IN: (u32, u32, u32) = (40, 400, 200);
-/// How long a piece is held back, ms.
+/// Delay applied to a delayed chunk.
 const DELAY_MS: std::ops::Range<u64> = 5..400;
 
-/// Listens on this machine, for as long as it is held.
+/// A proxy that listens on localhost until dropped.
 pub struct Proxy {
-    /// Where clients find it, as a URL.
+    /// URL that clients connect to.
     pub address: String,
     _task: JoinSet<()>,
 }
 
 impl Proxy {
-    /// A proxy before the gateway at this URL.
+    /// Starts a proxy in front of the gateway with the given URL.
     pub async fn start(gateway: &str, seed: u64) -> Result<Self> {
         let to =
             gateway.strip_prefix("http://").context("the gateway URL must start with http://")?.to_owned();
@@ -46,7 +46,7 @@ impl Proxy {
     }
 }
 
-/// Carries both ways until one of them ends; then the whole connection does.
+/// Forwards both directions, and closes the connection when either ends.
 async fn proxy_connection(mut client: TcpStream, to: String, mut random: StdRng) {
     let Ok(mut gateway) = TcpStream::connect(&to).await else { return };
     let return_random = StdRng::seed_from_u64(random.random());

@@ -1,7 +1,6 @@
-//! An endpoint of the store: one gateway, over HTTP or over RDMA; each operation once, with what came of it.
+//! Runs operations against one gateway, over HTTP or RDMA, and classifies their outcomes.
 //!
-//! Nothing is sent again, so that an outcome is that of one request. Every version that is read is known by its ETag, and its bytes are
-//! compared with those that follow from its number.
+//! Requests are never retried, so each outcome belongs to exactly one request. Every version that is read is identified by its ETag, and its bytes are compared with those derived from its number.
 
 use crate::cluster::KEYS;
 use crate::load::history::{Condition, Outcome};
@@ -15,27 +14,27 @@ use tenfour_client::native::{
     ObjectInfo, Precondition, PutOptions, Range, Retry,
 };
 
-/// The bucket of all operations.
+/// The bucket that all operations use.
 pub const BUCKET: &str = "chaos";
-/// The largest body, bytes: two stripes.
+/// Maximum body size; spans two stripes.
 pub const BYTES_MAX: u64 = 11 << 20;
-/// Bytes of a part that is not the last.
+/// Size of every part except the last.
 pub const PART_BYTES: usize = 5 << 20;
 
-/// One gateway over one protocol.
+/// A connection to one gateway over one protocol.
 #[derive(Clone)]
 pub struct Endpoint {
-    /// For people.
+    /// Display name.
     pub name: String,
-    /// What all endpoints of the run know of its versions.
+    /// Registry shared by all endpoints of the run.
     pub versions: VersionRegistry,
-    /// The bucket that keeps versions, through the same gateway over HTTP.
+    /// The versioned bucket, accessed through the same gateway over HTTP.
     pub versioned: Option<VersionedBucket>,
     client: Client,
 }
 
 impl Endpoint {
-    /// Opens one at an address: `http://…` or an endpoint of the fabric.
+    /// Connects to `address`, which is either `http://…` or a fabric endpoint.
     pub async fn open(name: String, address: &str, versions: VersionRegistry) -> Result<Self> {
         let mut config = ClientConfig::new(KEYS.0, KEYS.1);
         config.retry.attempts_max = 1;
@@ -50,13 +49,12 @@ impl Endpoint {
         Ok(Self { name, versions, versioned: None, client })
     }
 
-    /// With the bucket that keeps versions, if `address` is one of HTTP.
+    /// Adds access to the versioned bucket, if `address` is an HTTP address.
     pub fn with_versions(mut self, address: &str) -> Self {
         self.versioned = VersionedBucket::new(address, self.versions.clone());
         self
     }
 
-    /// Stores a value.
     pub async fn put(&self, key: &str, value: Value, condition: Condition) -> Outcome {
         self.versions.add(key, value, value.etag());
         let mut buffer = match self.client.buffer(usize::try_from(value.bytes()).unwrap_or(0)).await {
@@ -84,7 +82,7 @@ impl Endpoint {
         }
     }
 
-    /// Uploads a value in two parts, and calls `completing` before it asks for the object to be made of them.
+    /// Uploads a value in two parts. Calls `on_complete` just before sending CompleteMultipartUpload.
     pub async fn put_parts(&self, key: &str, value: Value, on_complete: impl FnOnce()) -> Outcome {
         let content = value.pattern().to_bytes();
         let ends = [PART_BYTES.min(content.len()), content.len()];
@@ -124,7 +122,6 @@ impl Endpoint {
         Ok(stored.etag)
     }
 
-    /// Removes the object.
     pub async fn delete(&self, key: &str) -> Outcome {
         match self.client.delete_object(BUCKET, key, &Precondition::None).await {
             Ok(()) => Outcome::Done,
@@ -132,7 +129,7 @@ impl Endpoint {
         }
     }
 
-    /// Reads the object, or a range of it, and compares what came with what its version is.
+    /// Reads the object or a range of it, and verifies the data against its version.
     pub async fn get(&self, key: &str, range: Range) -> Outcome {
         let buffer = match self.client.buffer(BYTES_MAX as usize).await {
             Ok(buffer) => buffer,
@@ -158,7 +155,7 @@ impl Endpoint {
         })
     }
 
-    /// Asks for its ETag and size.
+    /// Reads the object's ETag and size.
     pub async fn head(&self, key: &str) -> Outcome {
         match self.client.head_object(BUCKET, key, &GetOptions::default()).await {
             Ok(head) => self.observe(key, &head.object, |_| Ok(())),
@@ -199,7 +196,7 @@ impl Endpoint {
     }
 }
 
-/// What an error says of a write. Only what certainly did not happen has failed.
+/// Classifies a write error. The outcome is `Failed` only if the write certainly did not take effect.
 fn write_failed(error: &Error, has_condition: bool) -> Outcome {
     match error {
         Error::Refused(rejection) if has_condition && is_precondition_failure(&rejection.code) => {
@@ -215,7 +212,7 @@ fn write_failed(error: &Error, has_condition: bool) -> Outcome {
     }
 }
 
-/// Whether a code says that the condition did not hold: S3 answers `If-Match` on nothing with 404.
+/// Whether the error code means that a precondition failed. S3 returns 404 for `If-Match` on a missing key.
 fn is_precondition_failure(code: &str) -> bool {
     matches!(code, "PreconditionFailed" | "NoSuchKey")
 }
@@ -223,7 +220,7 @@ fn is_precondition_failure(code: &str) -> bool {
 fn read_failed(error: &Error) -> Outcome {
     match error.code() {
         Some("NoSuchKey") => Outcome::Saw(None),
-        // The object has become shorter than the range begins.
+        // The range starts beyond the end of the current object.
         Some("InvalidRange") => Outcome::Refused,
         _ => Outcome::Failed(error.to_string()),
     }

@@ -1,4 +1,4 @@
-//! Objects that a lifecycle rule removes after a day, which is short here.
+//! Workload for objects that a lifecycle rule expires after one (shortened) day.
 
 use crate::cluster;
 use crate::load::endpoint::BUCKET;
@@ -11,22 +11,20 @@ use tenfour_metadata_client::Metadata;
 use tenfour_metadata_client::api::ClusterCommand;
 use tokio::time::{sleep, timeout};
 
-/// How long a day of lifecycle rules is in the clusters under test.
+/// Length of a lifecycle day in the clusters under test.
 pub const DAY: Duration = Duration::from_secs(1);
-/// What the keys begin with.
 pub const PREFIX: &str = "expiring/";
-/// How many there are.
+/// Number of expiring keys.
 pub const KEYS: u32 = 6;
-/// Whoever does not learn within this time that it is midnight is told at the next one.
+/// Timeout for `SetTime`. If it is missed, the cluster catches up at the next midnight.
 const SET_TIME_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Every key.
+/// Returns all expiring keys.
 pub fn keys() -> impl Iterator<Item = String> {
     (0..KEYS).map(|number| format!("{PREFIX}{number}"))
 }
 
-/// The keys that are written today: every other one. So each has a day without writes, after which its object expires, and at that midnight
-/// others replace it.
+/// Returns the keys to write today: every other one. Each key thus has a day without writes, after which its expiration races with new writes at midnight.
 pub fn todays_keys() -> Vec<String> {
     let day = now_ms() / DAY.as_millis() as u64;
     keys().skip((day % 2) as usize).step_by(2).collect()
@@ -37,7 +35,7 @@ fn now_ms() -> u64 {
     u64::try_from(now.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Tells the cluster at each midnight that it is: its own leader does so twice a minute, which is too seldom for days that are so short.
+/// Advances the cluster's time at each midnight. The leader does so only twice a minute, which is too rare for such short days.
 pub async fn advance_days(metadata: Metadata) {
     let day_ms = DAY.as_millis() as u64;
     loop {
@@ -47,7 +45,7 @@ pub async fn advance_days(metadata: Metadata) {
     }
 }
 
-/// Gives the bucket of the load its rule, at the address of a gateway.
+/// Sets the lifecycle rule on the workload's bucket, through the gateway at `address`.
 pub async fn put_lifecycle_rule(address: &str) -> Result<()> {
     let rules = format!(
         "<LifecycleConfiguration><Rule><ID>chaos</ID><Status>Enabled</Status><Filter><Prefix>{PREFIX}</Prefix></Filter>\
@@ -59,11 +57,10 @@ pub async fn put_lifecycle_rule(address: &str) -> Result<()> {
     Ok(())
 }
 
-/// What the rule may have done, as records whose outcome is unknown: each object may go a day after it was stored, and not before. Where
-/// clocks of gateways were wrong, what they stored may go at once.
+/// Returns the expirations that may have happened, as records with an unknown outcome. An object may expire no earlier than one day after it was stored, or immediately if gateway clocks were wrong.
 pub fn possible_expirations(history: &[Record], are_clocks_correct: bool) -> Vec<Record> {
     let day = if are_clocks_correct { DAY } else { Duration::ZERO };
-    // Stores count in whole milliseconds.
+    // The store's timestamps have millisecond resolution.
     let after = u64::try_from(day.saturating_sub(Duration::from_millis(1)).as_micros()).unwrap_or(u64::MAX);
     let stored = history.iter().filter(|record| record.key.starts_with(PREFIX));
     let mut writes: HashMap<&str, Vec<&Record>> = HashMap::new();
@@ -71,7 +68,7 @@ pub fn possible_expirations(history: &[Record], are_clocks_correct: bool) -> Vec
     {
         writes.entry(&record.key).or_default().push(record);
     }
-    // What was replaced before its day was over cannot expire, and most of it was: judges would follow thousands of cases for nothing.
+    // Most objects are replaced within their day, and cannot expire. Omitting them spares the checkers thousands of cases.
     let is_replaced = |record: &Record, by: u64| {
         let mut later = writes.get(record.key.as_str()).into_iter().flatten();
         record.outcome == Outcome::Done && later.any(|write| write.began >= record.ended && write.ended <= by)

@@ -1,40 +1,37 @@
-//! What the clients saw: one record an operation, as JSON lines.
+//! The history of client operations: one record per operation, stored as JSON lines.
 //!
-//! Times are microseconds of one clock, taken before the request was sent and after its answer was there. An outcome that nobody knows
-//! is written as unknown, never as failed: the operation may take effect at any time after it began, or never.
+//! Times are microseconds on a single clock, taken before the request was sent and after the response arrived. An indeterminate outcome is recorded as unknown, never as failed: the operation may take effect at any time after it started, or never.
 
 use crate::load::value::Value;
 use serde::{Deserialize, Serialize};
 use std::io::Write;
 use std::path::Path;
 
-/// What must hold of the object for a write to happen.
+/// Precondition of a write.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Condition {
-    /// Anything.
     None,
-    /// There is none (`If-None-Match: *`).
+    /// The object must not exist (`If-None-Match: *`).
     Absent,
-    /// It is this one (`If-Match`).
+    /// The object must be this version (`If-Match`).
     Is(Value),
 }
 
-/// The folders of a bucket that is shared.
+/// Key prefixes in a shared bucket.
 pub const PREFIXES: [u8; 2] = [0, 1];
 
-/// What a visitor may be allowed to do in a bucket that is not its own.
+/// An operation that a visitor may be granted in another user's bucket.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum VisitorOperation {
-    /// Read what is in a folder.
+    /// Read objects under the prefix.
     Read(u8),
-    /// Put something there.
+    /// Write objects under the prefix.
     Write(u8),
 }
 
 impl VisitorOperation {
-    /// All of them.
     pub const ALL: [Self; 4] = [
         Self::Read(PREFIXES[0]),
         Self::Read(PREFIXES[1]),
@@ -43,62 +40,54 @@ impl VisitorOperation {
     ];
 }
 
-/// What a client asked for.
+/// The operation that a client requested.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Action {
-    /// Store a value.
     Put {
-        /// Which.
         value: Value,
-        /// On what condition.
         condition: Condition,
-        /// Uploaded in parts; the interval is that of the completion.
+        /// Whether this is a multipart upload, in which case the record's interval covers only the completion request.
         parts: bool,
     },
-    /// Remove the object.
     Delete,
-    /// Read all of it.
     Get,
-    /// Read a range of it.
     GetRange,
-    /// Ask for its ETag and size.
     Head,
     /// List every key.
     List,
-    /// Remove the object where versions are kept: this delete marker hides it.
+    /// Delete in a versioned bucket, which adds this delete marker.
     Mark(Value),
-    /// Read a version by its id, or what a marker's is answered with.
+    /// GET an object version or a delete marker by version id.
     GetVersion(Value),
-    /// Ask for its ETag and size by its id.
+    /// HEAD by version id.
     HeadVersion(Value),
-    /// Remove a version for ever.
+    /// Permanently delete a version.
     RemoveVersion {
-        /// Which.
         version: Value,
-        /// Although its retention in governance mode holds it.
+        /// Whether to bypass governance-mode retention.
         bypass: bool,
     },
-    /// Nobody asked: a lifecycle rule may remove this value, if it still is the object.
+    /// Not a client request: a lifecycle rule may expire this value, if it is still the current object.
     Expire(Value),
-    /// Let the guest use its bucket.
+    /// Grant the guest access to its bucket.
     Allow,
-    /// Let it do so no longer.
+    /// Revoke the guest's access.
     Forbid,
-    /// What the guest tries: to read there.
+    /// The guest attempts a read in its bucket.
     Use,
-    /// Let the visitor do this in the bucket, and nothing else.
+    /// Set a bucket policy that allows the visitor exactly these operations.
     Share(Vec<VisitorOperation>),
-    /// What the visitor tries there.
+    /// The visitor attempts this operation.
     Visit(VisitorOperation),
-    /// List every key, where versions are kept.
+    /// List all keys of the versioned bucket.
     ListLatest,
     /// List every version of every key.
     ListVersions,
 }
 
 impl Action {
-    /// Its kind, for people.
+    /// Returns the display name of the operation type.
     pub fn kind(&self) -> &'static str {
         match self {
             Self::Put { parts: true, .. } => "multipart",
@@ -126,17 +115,16 @@ impl Action {
         }
     }
 
-    /// Whether it changes anything.
     pub fn is_write(&self) -> bool {
         self.adds().is_some() || matches!(self, Self::Delete | Self::RemoveVersion { .. } | Self::Expire(_))
     }
 
-    /// Whether it asks for all keys, and not for one.
+    /// Whether the action is a listing rather than an operation on one key.
     pub fn is_listing(&self) -> bool {
         matches!(self, Self::List | Self::ListLatest | Self::ListVersions)
     }
 
-    /// The version that it adds to its key.
+    /// Returns the version that the action adds to its key.
     pub fn adds(&self) -> Option<Value> {
         match self {
             Self::Put { value, .. } | Self::Mark(value) => Some(*value),
@@ -144,7 +132,7 @@ impl Action {
         }
     }
 
-    /// The version that it removes for ever.
+    /// Returns the version that the action permanently deletes.
     pub fn removes(&self) -> Option<Value> {
         match self {
             Self::RemoveVersion { version, .. } => Some(*version),
@@ -153,41 +141,40 @@ impl Action {
     }
 }
 
-/// A line of a listing of versions.
+/// An entry of a version listing.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ListedVersion {
-    /// Its key.
     pub key: String,
-    /// Which version; [`Value::default`] for a marker whose DELETE was not answered.
+    /// [`Value::default`] for a delete marker whose DELETE got no response.
     pub version: Value,
-    /// Whether it is told to be the newest of its key.
+    /// Whether the listing reported it as the latest version of its key.
     pub is_latest: bool,
 }
 
-/// What came of it.
+/// The result of an operation.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Outcome {
     /// A write was acknowledged.
     Done,
-    /// The condition of a write did not hold, the version is locked, or there is no such range.
+    /// Rejected because a precondition failed, the version is locked, or the range is invalid.
     Refused,
-    /// A read saw this version, or none; its bytes were those of the version.
+    /// A read returned this version, with the correct bytes, or found no object.
     Saw(Option<Value>),
     /// A listing: keys with their versions.
     Listed(Vec<(String, Value)>),
-    /// A listing of versions, as it came.
+    /// A version listing, in the order received.
     ListedVersions(Vec<ListedVersion>),
-    /// What was seen is no version that anybody stored there, or its bytes are not.
+    /// A read returned a version that was never stored under the key, or incorrect bytes.
     Wrong(String),
-    /// It certainly did not happen.
+    /// The operation certainly did not take effect.
     Failed(String),
-    /// It happened as a whole or not at all.
+    /// The operation may or may not have taken effect, but not partially.
     Unknown(String),
 }
 
 impl Outcome {
-    /// Its kind, for people.
+    /// Returns the display name of the outcome type.
     pub fn kind(&self) -> &'static str {
         match self {
             Self::Done | Self::Saw(_) | Self::Listed(_) | Self::ListedVersions(_) => "ok",
@@ -199,27 +186,24 @@ impl Outcome {
     }
 }
 
-/// One operation.
+/// One operation in the history.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Record {
-    /// Who.
     pub client: u16,
-    /// Through which gateway, over what.
+    /// Name of the gateway and protocol used.
     #[serde(rename = "door")]
     pub endpoint: String,
-    /// Its object; empty of a listing.
+    /// The object key; empty for listings.
     pub key: String,
-    /// What was asked for.
     pub action: Action,
-    /// When the request was about to be sent, µs.
+    /// Time just before the request was sent, in µs.
     pub began: u64,
-    /// When the answer was there, µs.
+    /// Time when the response had arrived, in µs.
     pub ended: u64,
-    /// What came of it.
     pub outcome: Outcome,
 }
 
-/// Writes a history, one JSON object a line.
+/// Writes a history as JSON lines.
 pub fn save(path: &Path, history: &[Record]) -> std::io::Result<()> {
     let mut file = std::io::BufWriter::new(std::fs::File::create(path)?);
     for record in history {

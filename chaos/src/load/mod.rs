@@ -1,4 +1,4 @@
-//! The clients of a run: what they do, through which gateways, and what they saw.
+//! The clients of a run: their workloads, endpoints and history.
 
 pub mod endpoint;
 pub mod expiry;

@@ -1,6 +1,6 @@
-//! A guest whose right to use its bucket is taken away and given back, again and again, while it asks every gateway for what is there.
+//! Repeatedly revokes and restores a guest user's access to its bucket, while the guest reads through every gateway.
 //!
-//! Where nobody knows whether a change happened, it may still do so much later: then the guest makes room for another one, with another name.
+//! A change with an unknown outcome may take effect much later, so after one the workload switches to a new guest.
 
 use crate::load::endpoint::BUCKET;
 use crate::load::history::{Action, Outcome, Record};
@@ -16,20 +16,18 @@ use tenfour_metadata_client::Metadata;
 use tenfour_metadata_client::api::{ClusterCommand, User};
 use tokio::time::{Instant, sleep, timeout};
 
-/// For how long a right stays as it is, ms.
+/// Time between permission changes.
 const HOLD_MS: std::ops::Range<u64> = 80..400;
-/// Between two requests of the guest through one gateway, ms.
+/// Pause between the guest's requests to one gateway.
 const PAUSE_MS: std::ops::Range<u64> = 5..40;
-/// A request that took longer is given up.
 const DEADLINE: Duration = Duration::from_secs(10);
-/// The number of the client that changes rights; after it come the guest's, one for each gateway.
+/// Client id of the admin. The guest's clients, one per gateway, take the following ids.
 const FIRST_CLIENT: u16 = 3000;
-/// The guest's secret key.
 const SECRET: &str = "a-guest-and-no-more";
 
-/// Goes on until then, with a guest at each of these gateways.
+/// Runs the workload until `end`, with one guest client per gateway.
 pub async fn run(metadata: Metadata, gateways: Vec<String>, journal: Journal, seed: u64, end: Instant) {
-    // Which guest is there; 0: none yet.
+    // Number of the current guest; 0 until the first exists.
     let guest = AtomicU32::new(0);
     let guest_clients = (1..).zip(&gateways).map(|(number, address)| {
         let random = StdRng::seed_from_u64(seed ^ u64::from(FIRST_CLIENT + number) << 40);
@@ -45,7 +43,7 @@ fn name(guest: u32) -> String {
     format!("guest-{guest}")
 }
 
-/// Who decides what the guest may do.
+/// The client that changes the guest's permissions.
 struct Admin<'a> {
     metadata: Metadata,
     gateways: &'a [String],
@@ -77,7 +75,7 @@ impl Admin<'_> {
         sleep(Duration::from_millis(self.random.random_range(HOLD_MS))).await;
     }
 
-    /// Makes the guest's bucket, which is its own.
+    /// Creates the guest's bucket, owned by the guest.
     async fn create_guest(&mut self, guest: u32) -> bool {
         let Some(address) = self.gateways.iter().cycle().nth(guest as usize) else { return false };
         let name = name(guest);
@@ -87,7 +85,7 @@ impl Admin<'_> {
         matches!(timeout(DEADLINE, s3.create_bucket()).await, Ok(Ok(_)))
     }
 
-    /// Says whether it certainly happened.
+    /// Enables or disables the guest. Returns whether the change was acknowledged.
     async fn set_allowed(&mut self, guest: u32, is_allowed: bool) -> bool {
         let (access_key, started) = (name(guest), self.journal.now());
         let user = User {
@@ -116,7 +114,7 @@ impl Admin<'_> {
     }
 }
 
-/// The guest, at one gateway.
+/// The guest's client for one gateway.
 struct Guest<'a> {
     number: u16,
     address: &'a str,
@@ -157,7 +155,7 @@ impl Guest<'_> {
     }
 }
 
-/// Whoever learns that an object is not there was served.
+/// `NoSuchKey` counts as success, because it shows that the request was authorized.
 fn classify_error(error: &ClientError) -> Outcome {
     match code(error) {
         "NoSuchKey" => Outcome::Done,

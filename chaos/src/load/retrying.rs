@@ -1,4 +1,4 @@
-//! Clients that ask again when a request fails, as those of S3 do: what counts is whether it was served in the end, and how long that took.
+//! Clients that retry failed requests, as real S3 clients do. They measure whether each request eventually succeeded, and how long it took.
 
 use crate::load::history::Outcome;
 use crate::load::workload::Worker;
@@ -6,26 +6,23 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-/// A request is tried again for so long.
+/// Total time for which a request is retried.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
-/// After this.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// How clients were served.
+/// Availability and latency as observed by retrying clients.
 #[derive(Clone, Debug, Default)]
 pub struct ClientStats {
-    /// What they asked for, retries left out.
+    /// Number of requests, excluding retries.
     pub requests: u64,
-    /// How often they had to ask again.
     pub retries: u64,
-    /// The longest that one of them waited, with its retries.
+    /// Longest latency of a request, including its retries.
     pub max_latency: Duration,
-    /// What was never done, and why.
+    /// Requests that never succeeded, with the reasons.
     pub failed: Vec<String>,
 }
 
 impl ClientStats {
-    /// With what another one saw.
     pub fn merge(mut self, other: Self) -> Self {
         self.requests += other.requests;
         self.retries += other.retries;
@@ -35,7 +32,7 @@ impl ClientStats {
     }
 }
 
-/// Works until it is told to stop.
+/// Issues requests until `stop` is set.
 pub async fn run(mut worker: Worker, stop: watch::Receiver<bool>) -> ClientStats {
     let mut stats = ClientStats::default();
     while !*stop.borrow() {

@@ -1,11 +1,11 @@
-//! What all clients of a run know together: every version that was sent, and what the store calls it.
+//! Registry of all versions that the clients of a run have sent, with their ETags and version ids.
 
 use crate::load::value::Value;
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use tenfour_client::native::{ETag, parse_etag};
 
-/// Every version that was sent: its key and number by its ETag, and its ETag by its number.
+/// Maps the ETag of every version sent to its key and value, and each value back to its ETag.
 #[derive(Clone, Default)]
 pub struct VersionRegistry(Arc<Mutex<State>>);
 
@@ -13,19 +13,19 @@ pub struct VersionRegistry(Arc<Mutex<State>>);
 struct State {
     by_etag: HashMap<String, (String, Value)>,
     etags: HashMap<Value, String>,
-    /// What a key's versions are called, in the order in which that became known.
+    /// Version ids by key, in the order in which they were learned.
     ids: HashMap<String, Vec<(Value, String)>>,
 }
 
 impl VersionRegistry {
-    /// Makes a version known before it is sent.
+    /// Registers a version. Must be called before the version is sent.
     pub fn add(&self, key: &str, value: Value, etag: String) {
         let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         state.by_etag.insert(etag.clone(), (key.to_owned(), value));
         state.etags.insert(value, etag);
     }
 
-    /// A version of `key` was called by this id. An id stays with its version, and a version with its id.
+    /// Records the id that the store reported for a version of `key`. Fails if ids and versions do not map one to one.
     pub fn record_id(&self, key: &str, value: Value, id: &str) -> Result<(), String> {
         let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let ids = state.ids.entry(key.to_owned()).or_default();
@@ -41,19 +41,19 @@ impl VersionRegistry {
         }
     }
 
-    /// The versions of `key` that have a name, and which, the oldest name first.
+    /// Returns the versions of `key` whose ids are known, in the order in which they were learned.
     pub fn version_ids(&self, key: &str) -> Vec<(Value, String)> {
         let state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         state.ids.get(key).cloned().unwrap_or_default()
     }
 
-    /// The ETag of a version that was sent.
+    /// Returns the ETag of a registered version.
     pub fn etag(&self, value: Value) -> Option<ETag> {
         let state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         state.etags.get(&value).and_then(|etag| parse_etag(etag))
     }
 
-    /// The version of `key` with this ETag and size.
+    /// Finds the version of `key` with this ETag and size.
     pub fn find(&self, key: &str, etag: ETag, size: u64) -> Result<Value, String> {
         let state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         match state.by_etag.get(&etag.to_string()) {

@@ -1,6 +1,6 @@
-//! A bucket whose policy lets a visitor do now this, now that, while it tries all of it through every gateway.
+//! Repeatedly changes which operations a bucket policy allows a visitor, while the visitor attempts all of them through every gateway.
 //!
-//! Where nobody knows whether a policy was changed, it may still be so much later: then the visitor goes on to another bucket.
+//! A policy change with an unknown outcome may take effect much later, so after one the workload switches to a new bucket.
 
 use crate::cluster::KEYS;
 use crate::load::endpoint::BUCKET;
@@ -17,20 +17,19 @@ use tenfour_metadata_client::Metadata;
 use tenfour_metadata_client::api::{ClusterCommand, User};
 use tokio::time::{Instant, sleep, timeout};
 
-/// For how long a policy stays as it is, ms.
+/// Time between policy changes.
 const HOLD_MS: std::ops::Range<u64> = 80..400;
-/// Between two requests of the visitor through one gateway, ms.
+/// Pause between the visitor's requests to one gateway.
 const PAUSE_MS: std::ops::Range<u64> = 5..40;
-/// A request that took longer is given up.
 const DEADLINE: Duration = Duration::from_secs(10);
-/// The number of the client that changes policies; after it come the visitor's, one for each gateway.
+/// Client id of the admin. The visitor's clients, one per gateway, take the following ids.
 const FIRST_CLIENT: u16 = 3100;
-/// The visitor, and its secret key.
+/// Access key and secret key of the visitor.
 const VISITOR: (&str, &str) = ("visitor", "a-visitor-and-no-more");
 
-/// Goes on until then, with the visitor at each of these gateways.
+/// Runs the workload until `end`, with one visitor client per gateway.
 pub async fn run(metadata: Metadata, gateways: Vec<String>, journal: Journal, seed: u64, end: Instant) {
-    // Which bucket is there; 0: none yet.
+    // Number of the current bucket; 0 until the first exists.
     let bucket = AtomicU32::new(0);
     let random = |number: u16| StdRng::seed_from_u64(seed ^ u64::from(FIRST_CLIENT + number) << 40);
     let visits = (1..).zip(&gateways).map(|(number, address)| {
@@ -53,8 +52,7 @@ fn open(address: &str, bucket: u32, (access_key, secret_key): (&str, &str)) -> O
     S3::new(address, "us-east-1", &name(bucket), access_key, secret_key).ok()
 }
 
-/// A policy under which the visitor may do this and nothing else: each deed is allowed for itself, or all are and the others denied. `None`: no
-/// policy.
+/// Builds a policy that allows the visitor exactly `allowed`: by allowing each operation or, with `denies`, by allowing all and denying the others. Returns `None` if there would be no statements.
 pub fn policy(bucket: &str, allowed: &[VisitorOperation], denies: bool) -> Option<String> {
     let statement = |effect: &str, (action, resource): (&str, &str)| {
         format!(
@@ -83,7 +81,7 @@ pub fn policy(bucket: &str, allowed: &[VisitorOperation], denies: bool) -> Optio
     (!all.is_empty()).then(|| format!(r#"{{"Version":"2012-10-17","Statement":[{}]}}"#, all.join(",")))
 }
 
-/// Who decides what the visitor may do.
+/// The client that changes the bucket policy.
 struct Admin<'a> {
     metadata: Metadata,
     gateways: &'a [String],
@@ -124,7 +122,7 @@ impl Admin<'_> {
         self.gateways.get(chosen).map_or("", String::as_str)
     }
 
-    /// It has no bucket and no policy of its own. To add it twice changes nothing.
+    /// Creates the visitor, who has no bucket or policy of its own. Idempotent.
     async fn add_visitor(&self) -> bool {
         let user = User {
             access_key: VISITOR.0.to_owned(),
@@ -136,7 +134,7 @@ impl Admin<'_> {
         matches!(self.metadata.cluster(ClusterCommand::PutUser { user }).await, Ok(Ok(_)))
     }
 
-    /// Makes a bucket, which is root's, with an object in each folder: who may read and not list is not told that there is none.
+    /// Creates a bucket owned by root, with an object under each prefix: without list permission, reading a missing key would be denied.
     async fn create_bucket(&mut self, bucket: u32) -> bool {
         let Some(s3) = open(self.gateway(), bucket, KEYS) else { return false };
         let fill = async {
@@ -149,7 +147,7 @@ impl Admin<'_> {
         matches!(timeout(DEADLINE, fill).await, Ok(Ok(())))
     }
 
-    /// Gives it another policy, or none; says whether that certainly happened.
+    /// Replaces or deletes the bucket's policy. Returns whether the change was acknowledged.
     async fn change_policy(&mut self, bucket: u32) -> bool {
         let allowed: Vec<VisitorOperation> =
             VisitorOperation::ALL.into_iter().filter(|_| self.random.random_bool(0.5)).collect();
@@ -177,7 +175,7 @@ impl Admin<'_> {
     }
 }
 
-/// The visitor, at one gateway.
+/// The visitor's client for one gateway.
 struct Visitor<'a> {
     number: u16,
     address: &'a str,

@@ -1,6 +1,6 @@
-//! Values of the workload: one number says who wrote it, the how-manieth it is and how long, and all of its bytes follow from it.
+//! Workload values. A single number encodes the client, a sequence number and the length, and determines all bytes of the body.
 //!
-//! The first eight bytes of a body are the number itself, so that bytes tell what they should be; its ETag is known before it is sent.
+//! The first eight bytes of a body are the number itself, so a body can be verified on its own. Its ETag is known before it is sent.
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use md5::{Digest, Md5};
@@ -8,11 +8,11 @@ use serde::{Deserialize, Serialize};
 use std::fmt::Write;
 use tenfour_client::Pattern;
 
-/// The smallest body: its number.
+/// Minimum body size, which holds just the number.
 pub const BYTES_MIN: u64 = 8;
-/// Bits of the number that hold the length; the sequence stands above them.
+/// Width of the length field, in the lowest bits of the number.
 const LENGTH_BITS: u32 = 24;
-/// Bits of the sequence; the client stands above them.
+/// Width of the sequence field, which lies between the length and the client id.
 const SEQUENCE_BITS: u32 = 28;
 
 /// One version of one object, written once.
@@ -33,32 +33,31 @@ impl Value {
         Self(value.0 - BYTES_MIN)
     }
 
-    /// Whether it is a delete marker.
     pub fn is_marker(self) -> bool {
         self.bytes() == 0
     }
 
-    /// Its length, bytes.
+    /// Returns the length in bytes.
     pub fn bytes(self) -> u64 {
         self.0 % (1 << LENGTH_BITS)
     }
 
-    /// Its content.
+    /// Returns the generator of the value's content.
     pub fn pattern(self) -> Pattern {
         Pattern::new(self.0, self.bytes())
     }
 
-    /// The ETag of one PUT of it, as text without quotes.
+    /// Returns the ETag of a single-part upload, without quotes.
     pub fn etag(self) -> String {
         hex(&Md5::digest(self.pattern().to_bytes()))
     }
 
-    /// The `Content-MD5` of it.
+    /// Returns the value of the `Content-MD5` header.
     pub fn content_md5(self) -> String {
         BASE64_STANDARD.encode(Md5::digest(self.pattern().to_bytes()))
     }
 
-    /// The ETag of an upload of it in parts that end at these positions.
+    /// Returns the ETag of a multipart upload whose parts end at the offsets `ends`.
     pub fn etag_of_parts(self, ends: &[usize]) -> String {
         let content = self.pattern().to_bytes();
         let starts = std::iter::once(0).chain(ends.iter().copied());

@@ -1,7 +1,6 @@
-//! The bucket that keeps versions, through a gateway over HTTP, and which of its keys are locked.
+//! HTTP client for the versioned bucket, and the list of its locked keys.
 //!
-//! Nothing is sent again and all bytes are compared. What a version is called is noted when it is first seen, and has to
-//! stay so.
+//! Requests are never retried, and all bytes read are verified. A version's id is recorded when first seen, and must never change.
 
 use crate::cluster::KEYS;
 use crate::load::history::{Condition, ListedVersion, Outcome};
@@ -11,44 +10,42 @@ use anyhow::{Result, bail};
 use tenfour_client::native::parse_etag;
 use tenfour_client::{Answer, ClientError, S3};
 
-/// Its name.
 const BUCKET: &str = "chaos-versions";
-/// Keys whose versions come and go.
+/// Number of keys whose versions can be deleted.
 pub const UNLOCKED_KEYS: u32 = 4;
-/// Keys whose versions are locked, each in its way.
+/// Keys whose versions are locked, one for each kind of lock.
 pub const LOCKED_KEYS: [(&str, Lock); 3] =
     [("held/0", Lock::Hold), ("governed/0", Lock::Governance), ("compliant/0", Lock::Compliance)];
-/// No run lasts until then.
+/// A retention date that no run will reach.
 const RETAINED_UNTIL: &str = "2099-01-01T00:00:00Z";
 
-/// How a version is locked.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Lock {
-    /// By a legal hold.
+    /// A legal hold.
     Hold,
-    /// Retained, unless somebody bypasses that who may.
+    /// Governance-mode retention, which a privileged user can bypass.
     Governance,
-    /// Retained from everybody.
+    /// Compliance-mode retention, which cannot be bypassed.
     Compliance,
 }
 
-/// How all versions of a key are locked, if they are.
+/// Returns the lock applied to all versions of `key`, if any.
 pub fn lock_of(key: &str) -> Option<Lock> {
     LOCKED_KEYS.iter().find(|(locked, _)| *locked == key).map(|(_, lock)| *lock)
 }
 
-/// Its keys.
+/// Returns all keys of the versioned bucket.
 pub fn keys() -> Vec<String> {
     let locked = LOCKED_KEYS.iter().map(|(key, _)| (*key).to_owned());
     (0..UNLOCKED_KEYS).map(|number| format!("version/{number}")).chain(locked).collect()
 }
 
-/// Whether a key of the history is one of this bucket.
+/// Whether a key in the history belongs to the versioned bucket.
 pub fn is_versioned(key: &str) -> bool {
     key.starts_with("version/") || lock_of(key).is_some()
 }
 
-/// The bucket, as a client sees it.
+/// A client of the versioned bucket.
 #[derive(Clone)]
 pub struct VersionedBucket {
     s3: S3,
@@ -56,12 +53,12 @@ pub struct VersionedBucket {
 }
 
 impl VersionedBucket {
-    /// Through a gateway; `None` when the address is not one of HTTP.
+    /// Returns `None` if `address` is not an HTTP address.
     pub fn new(address: &str, versions: VersionRegistry) -> Option<Self> {
         Some(Self { s3: client(address).ok()?, versions })
     }
 
-    /// Makes the bucket, at the address of a gateway.
+    /// Creates the bucket through the gateway at `address`.
     pub async fn create(address: &str) -> Result<()> {
         let s3 = client(address)?;
         match s3.ask("PUT", None, &[], &[("x-amz-bucket-object-lock-enabled", "true")], no_body()).await {
@@ -74,7 +71,7 @@ impl VersionedBucket {
         Ok(())
     }
 
-    /// Stores a value as a new version, locked as its key wants it.
+    /// Stores a value as a new version, with the lock that belongs to its key.
     pub async fn put(&self, key: &str, value: Value, condition: Condition) -> Outcome {
         let etag = value.etag();
         self.versions.add(key, value, etag.clone());
@@ -95,7 +92,7 @@ impl VersionedBucket {
             _ => None,
         };
         let md5 = value.content_md5();
-        // Who locks an object has to say what it should be.
+        // A PUT with object lock settings requires a checksum.
         let mut headers = [&[("content-md5", &*md5)], lock].concat();
         match (condition, &expected) {
             (Condition::Absent, _) => headers.push(("if-none-match", "*")),
@@ -114,7 +111,7 @@ impl VersionedBucket {
         }
     }
 
-    /// Removes the object, which leaves a marker.
+    /// Deletes the object, which adds a delete marker.
     pub async fn put_delete_marker(&self, key: &str, marker: Value) -> Outcome {
         match self.s3.ask("DELETE", Some(key), &[], &[], no_body()).await {
             Ok(response) if response.header("x-amz-delete-marker") != Some("true") => {
@@ -125,7 +122,7 @@ impl VersionedBucket {
         }
     }
 
-    /// Notes what the new version is called.
+    /// Records the new version's id.
     fn record_version(&self, key: &str, version: Value, response: &Answer) -> Outcome {
         match response.header(VERSION_ID).map(|id| self.versions.record_id(key, version, id)) {
             Some(Ok(())) => Outcome::Done,
@@ -134,12 +131,12 @@ impl VersionedBucket {
         }
     }
 
-    /// Reads the object, or this version of it; a marker is seen when its id is answered as one.
+    /// Reads the current object or the given version. A delete marker counts as seen if the response identifies its id as a marker.
     pub async fn get(&self, key: &str, version: Option<Value>) -> Outcome {
         self.read("GET", key, version).await
     }
 
-    /// Asks for its ETag and size.
+    /// Reads the ETag and size of the current object or the given version.
     pub async fn head(&self, key: &str, version: Option<Value>) -> Outcome {
         self.read("HEAD", key, version).await
     }
@@ -184,7 +181,7 @@ impl VersionedBucket {
             .map(|(_, id)| id)
     }
 
-    /// Removes a version for ever.
+    /// Permanently deletes a version.
     pub async fn remove(&self, key: &str, version: Value, bypass: bool) -> Outcome {
         let Some(id) = self.id_of(key, version) else {
             return Outcome::Failed("the version's id is not known".to_owned());
@@ -198,7 +195,7 @@ impl VersionedBucket {
         }
     }
 
-    /// Lists every key that has an object.
+    /// Lists the current objects.
     pub async fn list(&self) -> Outcome {
         let listed = self.pages(&[("list-type", "2")], &[("NextContinuationToken", "continuation-token")]);
         let entries = match listed.await {
@@ -210,7 +207,6 @@ impl VersionedBucket {
         entries.map(entry).collect::<Result<_, _>>().map_or_else(Outcome::Wrong, Outcome::Listed)
     }
 
-    /// Lists every version.
     pub async fn list_versions(&self) -> Outcome {
         let next = [("NextKeyMarker", "key-marker"), ("NextVersionIdMarker", "version-id-marker")];
         let pages = match self.pages(&[("versions", "")], &next).await {
@@ -239,7 +235,7 @@ impl VersionedBucket {
         listed.map(entry).collect::<Result<_, _>>().map_or_else(Outcome::Wrong, Outcome::ListedVersions)
     }
 
-    /// Key and version of an element of a listing.
+    /// Parses the key and version from a listing element.
     fn entry<'a>(&self, entry: &'a str) -> Result<(&'a str, Value), String> {
         let key = text(entry, "Key").ok_or("object without a key")?;
         let tag = text(entry, "ETag").map(|tag| tag.replace("&quot;", "\""));
@@ -250,7 +246,7 @@ impl VersionedBucket {
         Ok((key, self.versions.find(key, tag, size)?))
     }
 
-    /// All pages of a listing: the elements of one that are named in `next` are where the next one begins.
+    /// Fetches all pages of a listing. `next` maps the elements of a response to the query parameters that request the next page.
     async fn pages(&self, query: &[(&str, &str)], next: &[(&str, &str)]) -> Result<Vec<String>, ClientError> {
         let mut pages: Vec<String> = Vec::new();
         loop {
@@ -278,19 +274,19 @@ fn no_body() -> String {
     String::new()
 }
 
-/// The text of the first element of this name. Nothing that the load stores has to be escaped.
+/// Returns the text of the first element with this name. No unescaping is needed for what the workload stores.
 fn text<'a>(xml: &'a str, name: &str) -> Option<&'a str> {
     let (_, rest) = xml.split_once(&format!("<{name}>"))?;
     rest.split_once(&format!("</{name}>")).map(|(text, _)| text)
 }
 
-/// All elements of this name.
+/// Returns all elements with this name.
 fn elements<'a>(xml: &'a str, name: &str) -> Vec<&'a str> {
     let (start, end) = (format!("<{name}>"), format!("</{name}>"));
     xml.split(&start).skip(1).filter_map(|rest| rest.split_once(&end).map(|(element, _)| element)).collect()
 }
 
-/// S3's code of a refusal; empty when there is none.
+/// Returns the S3 error code, or an empty string if there is none.
 pub(super) fn code(error: &ClientError) -> &str {
     match error {
         ClientError::Status { text: body, .. } => text(body, "Code").unwrap_or_default(),
@@ -298,7 +294,7 @@ pub(super) fn code(error: &ClientError) -> &str {
     }
 }
 
-/// What an error says of a write. Only what certainly did not happen has failed.
+/// Classifies a write error. The outcome is `Failed` only if the write certainly did not take effect.
 fn write_failed(error: &ClientError, has_condition: bool) -> Outcome {
     let is_certain = match error {
         ClientError::Status { status, .. } => {
@@ -314,7 +310,7 @@ fn write_failed(error: &ClientError, has_condition: bool) -> Outcome {
     }
 }
 
-/// What an error says of a read. An answer to a HEAD has no code.
+/// Classifies a read error. HEAD responses carry no error code.
 fn read_failed(error: &ClientError, version: Option<Value>) -> Outcome {
     let status = match error {
         ClientError::Status { status, .. } => status.as_u16(),

@@ -1,4 +1,4 @@
-//! The load: clients on every endpoint that share few keys, each a loop of random operations from its own seed.
+//! The workload: clients on every endpoint contend for a few keys, each running random operations from its own seed.
 
 use crate::load::endpoint::{BYTES_MAX, Endpoint, PART_BYTES};
 use crate::load::expiry;
@@ -13,24 +13,24 @@ use std::time::Duration;
 use tenfour_client::native::Range;
 use tokio::time::{Instant, sleep, timeout};
 
-/// Keys that everybody fights for.
+/// Number of heavily contended keys.
 const HOT_KEYS: u32 = 8;
-/// Keys that are touched now and then.
+/// Number of rarely accessed keys.
 const COLD_KEYS: u32 = 60;
-/// Keys that are written once, early, and only read after: what they share stripes with comes and goes.
+/// Number of keys that are written once, early, and then only read, while the objects that share their stripes are replaced.
 const WRITE_ONCE_KEYS: u32 = 8;
-/// The length of a body that shares its stripe with others, bytes.
+/// Size of a body that is small enough to share a stripe with others.
 const SMALL_BYTES: u64 = 4 << 10;
-/// The longest body where versions are kept, bytes: what is replaced there goes on taking up space.
+/// Maximum body size in the versioned bucket, where replaced versions keep using space.
 const VERSION_BYTES_MAX: u64 = 64 << 10;
-/// A version is chosen among so many that got their names last: older ones are only read at the end.
+/// Operations pick among this many most recently identified versions. Older ones are read only at the end of the run.
 const RECENT_VERSIONS: usize = 12;
-/// An operation that took longer is given up; its outcome is unknown.
+/// Timeout of an operation. The outcome of a write that times out is unknown.
 const DEADLINE: Duration = Duration::from_secs(30);
-/// Pauses of a client between two operations, ms.
+/// Pause between a client's operations.
 const PAUSE_MS: std::ops::Range<u64> = 5..60;
 
-/// The records of all clients, and the clock that they are measured by.
+/// The shared history of all clients, and the clock for its timestamps.
 #[derive(Clone)]
 pub struct Journal {
     start: Instant,
@@ -44,23 +44,22 @@ impl Default for Journal {
 }
 
 impl Journal {
-    /// Microseconds since the beginning.
+    /// Returns the microseconds since the journal was created.
     pub fn now(&self) -> u64 {
         u64::try_from(self.start.elapsed().as_micros()).unwrap_or(u64::MAX)
     }
 
-    /// All records so far.
+    /// Returns a copy of all records so far.
     pub fn records(&self) -> Vec<Record> {
         self.records.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Adds one.
     pub fn add(&self, record: Record) {
         self.records.lock().unwrap_or_else(PoisonError::into_inner).push(record);
     }
 }
 
-/// Every key of the workload.
+/// Returns all keys of the unversioned bucket.
 pub fn keys() -> Vec<String> {
     let numbered = |kind, count| (0..count).map(move |number| format!("{kind}/{number}"));
     let permanent =
@@ -68,13 +67,11 @@ pub fn keys() -> Vec<String> {
     permanent.chain(expiry::keys()).collect()
 }
 
-/// One client.
+/// A workload client.
 pub struct Worker {
-    /// Its number, which its values carry.
+    /// Client id, which is embedded in the values that it writes.
     pub client: u16,
-    /// The gateway that it uses.
     pub endpoint: Endpoint,
-    /// Where it writes down what it saw.
     pub journal: Journal,
     random: StdRng,
     sequence: u32,
@@ -83,19 +80,18 @@ pub struct Worker {
 }
 
 impl Worker {
-    /// The `client`-th of a run.
     pub fn new(client: u16, endpoint: Endpoint, journal: Journal, seed: u64) -> Self {
         let random = StdRng::seed_from_u64(seed ^ (u64::from(client) + 1) << 40);
         Self { client, endpoint, journal, random, sequence: 0, seen: HashMap::new(), bytes_max: BYTES_MAX }
     }
 
-    /// Stores no longer bodies than these, and none in parts that would be longer.
+    /// Limits the size of bodies, including multipart uploads.
     pub fn with_bytes_max(mut self, bytes_max: u64) -> Self {
         self.bytes_max = bytes_max.clamp(BYTES_MIN + 1, BYTES_MAX);
         self
     }
 
-    /// Works until then.
+    /// Runs random operations until `end`.
     pub async fn run(mut self, end: Instant) {
         while Instant::now() < end {
             let (key, action) = self.next_request();
@@ -104,13 +100,13 @@ impl Worker {
         }
     }
 
-    /// What it does next, and to which object.
+    /// Chooses the next key and action.
     pub(super) fn next_request(&mut self) -> (String, Action) {
         let is_versioned_request = self.endpoint.versioned.is_some() && self.random.random_ratio(1, 3);
         if is_versioned_request { self.choose_versioned() } else { self.choose() }
     }
 
-    /// The same request once more: each version is sent once, so that a history tells which of them came to be.
+    /// Returns the action to use for a retry. It gets a fresh value or marker, so that the history shows which attempt took effect.
     pub(super) fn retry_action(&mut self, action: Action) -> Action {
         match action {
             Action::Put { value, condition, parts } => {
@@ -121,7 +117,7 @@ impl Worker {
         }
     }
 
-    /// Between two operations.
+    /// Sleeps for a random time between operations.
     pub(super) async fn pause(&mut self) {
         sleep(Duration::from_millis(self.random.random_range(PAUSE_MS))).await;
     }
@@ -193,7 +189,7 @@ impl Worker {
         (key, action)
     }
 
-    /// Few versions are stored, since they stay, and many try to remove them.
+    /// Adds few versions, since they cannot be deleted, and attempts many removals.
     fn choose_locked(&mut self, key: &str) -> Action {
         match self.random.random_range(0..100) {
             0..12 => self.put_version(Condition::None),
@@ -220,19 +216,19 @@ impl Worker {
         Value::marker(self.client, self.sequence)
     }
 
-    /// One that has a name, often the newest.
+    /// Picks a version whose id is known, with a bias towards the newest.
     fn pick_version(&mut self, key: &str) -> Option<Value> {
         let ids = self.endpoint.versions.version_ids(key);
         let age = if self.random.random() { 0 } else { self.random.random_range(0..RECENT_VERSIONS) };
         ids.iter().rev().nth(age.min(ids.len().saturating_sub(1))).map(|(version, _)| *version)
     }
 
-    /// To store a new value that shares its stripe with others.
+    /// Returns a PUT of a new value that is small enough to share a stripe.
     pub fn put_small(&mut self, condition: Condition) -> Action {
         Action::Put { value: self.next_value(SMALL_BYTES), condition, parts: false }
     }
 
-    /// A new value, small as a rule.
+    /// Returns a new value of random size, usually small.
     fn value(&mut self) -> Value {
         let max_bytes = match self.random.random_range(0..100) {
             0..50 => 4 << 10,
@@ -249,7 +245,7 @@ impl Worker {
         Value::new(self.client, self.sequence, bytes)
     }
 
-    /// Does it, writes it down, and returns what came of it.
+    /// Performs the action, records it in the journal, and returns its outcome.
     pub async fn perform(&mut self, key: &str, action: Action) -> Outcome {
         let mut started = self.journal.now();
         let range = Range::From(0, Some(self.random.random_range(1..BYTES_MIN)));

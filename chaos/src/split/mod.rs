@@ -1,7 +1,6 @@
-//! `tenfour-chaos split`: a metadata group with many objects is divided in two while clients work.
+//! `tenfour-chaos split`: splits a large metadata group in two under client load.
 //!
-//! The objects are made up ([`objects`]) and stored while no replica runs ([`tables`]). Then the cluster starts again and has its load, whose clients ask
-//! again where a request fails. The split is an operator's; [`progress`] sees how it goes, and [`verify`] that every object is in one of the two groups.
+//! Synthetic objects ([`objects`]) are stored while the replicas are stopped ([`tables`]). The cluster is then restarted under a load whose clients retry failed requests. The split is requested with the operator's command; [`progress`] monitors it, and [`verify`] checks that every object is in one of the two groups.
 
 mod objects;
 mod progress;
@@ -34,13 +33,13 @@ use tokio::sync::watch;
 use tokio::task::{JoinSet, LocalSet};
 use tokio::time::{Instant, sleep};
 
-/// Nodes and gateways.
+/// Number of nodes and of gateways.
 const SIZE: (u32, u16) = (14, 2);
-/// Load before the split and after it.
+/// Duration of the load before and after the split.
 const WARM_UP: Duration = Duration::from_secs(3);
-/// A split takes no longer than this, and so much more for each object.
+/// Timeout of the split: a base, plus an amount per object.
 const TIMEOUT: (Duration, Duration) = (Duration::from_secs(300), Duration::from_micros(200));
-/// Of the metadata: a backup would read all objects while they are copied.
+/// Long enough to avoid metadata backups, which would read all objects while they are being copied.
 const BACKUP_INTERVAL: &str = "12h";
 
 /// Options of `tenfour-chaos split`.
@@ -66,18 +65,18 @@ pub struct SplitArguments {
     pub tenfour: Option<PathBuf>,
 }
 
-/// What was measured, and what was not kept.
+/// Measurements and violations of a split run.
 struct SplitReport {
     progress: SplitProgress,
     stats: ClientStats,
-    /// How many objects each group has.
+    /// Number of objects in each group.
     groups: BTreeMap<MetaGroupId, u64>,
-    /// What the largest replica's folder takes at the end, bytes.
+    /// Final disk usage of the largest replica directory.
     disk_bytes: u64,
     violations: Vec<Violation>,
 }
 
-/// Fills, splits and judges; returns how many promises were broken.
+/// Fills a group, splits it and checks the result. Returns the number of invariant violations.
 pub async fn run(arguments: SplitArguments) -> Result<usize> {
     let options = ClusterOptions {
         program: program(arguments.tenfour.as_deref())?,
@@ -118,7 +117,7 @@ pub async fn run(arguments: SplitArguments) -> Result<usize> {
         report
     });
     if !checked.as_ref().is_ok_and(|report| report.violations.is_empty()) {
-        // Logs and history tell why; the data is large.
+        // Keep the logs and history for diagnosis, but not the bulky data.
         remove_data(&cluster.dir)?;
         keep(Some(temporary));
     }
@@ -127,7 +126,7 @@ pub async fn run(arguments: SplitArguments) -> Result<usize> {
     Ok(report.violations.len())
 }
 
-/// Begins a cluster in `dir`, stops it, and stores the objects in its tables.
+/// Bootstraps a cluster in `dir`, stops it, and writes the objects directly to its tables.
 async fn fill(dir: &Path, options: &ClusterOptions, count: u64) -> Result<Objects> {
     let mut cluster = Cluster::start(dir, options).await?;
     let objects = Objects::create(&cluster, count).await;
@@ -137,7 +136,7 @@ async fn fill(dir: &Path, options: &ClusterOptions, count: u64) -> Result<Object
     filling.await?
 }
 
-/// The split under load, and what is asked when it is over.
+/// Runs the split under load, followed by the checks.
 async fn run_split(
     cluster: &Cluster,
     tenfour: &Path,
@@ -191,7 +190,7 @@ async fn run_split(
     })
 }
 
-/// What an operator does.
+/// Requests the split with `tenfour admin split-group`, as an operator would.
 async fn request_split(cluster: &Cluster, tenfour: &Path) -> Result<()> {
     let group = INDEX_GROUP.0.to_string();
     let mut command = Command::new(tenfour);

@@ -1,6 +1,6 @@
-//! The objects that a metadata group is filled with: they are empty, and have as many bytes of metadata as small ones with their part of a stripe.
+//! Synthetic objects for filling a metadata group. They are empty, but have as much metadata as a small object, including its share of a stripe row.
 //!
-//! Their numbers ascend with their keys. A number whose key is another group's is left out.
+//! Object numbers sort like their keys. Numbers whose keys belong to another group are skipped.
 
 use crate::cluster::{Cluster, KEYS};
 use anyhow::{Context, Result, bail, ensure};
@@ -14,44 +14,44 @@ use tenfour_types::{
     key_slot,
 };
 
-/// Their bucket: the load has one of its own.
+/// Bucket of the synthetic objects, separate from the workload's.
 pub(super) const BUCKET: &str = "filled";
-/// The MD5 of nothing.
+/// MD5 of the empty string.
 const EMPTY_MD5: [u8; 16] =
     [0xd4, 0x1d, 0x8c, 0xd9, 0x8f, 0x00, 0xb2, 0x04, 0xe9, 0x80, 0x09, 0x98, 0xec, 0xf8, 0x42, 0x7e];
-/// Commands are numbered from here on: the lease numbers others by itself.
+/// First command sequence number, above those that the lease assigns itself.
 const FIRST_COMMAND: u64 = 1 << 32;
 
-/// All of them.
+/// The set of synthetic objects.
 #[derive(Clone, Debug)]
 pub(super) struct Objects {
     pub(super) bucket: BucketId,
     pub(super) lease: LeaseId,
     pub(super) count: u64,
-    /// Behind the last number.
+    /// One past the last object number.
     pub(super) end: u64,
     /// The metadata group of each key slot, before the split.
     slots: Vec<MetaGroupId>,
     modified_ms: u64,
 }
 
-/// The key with a number.
+/// Returns the key of the object with this number.
 pub(super) fn key(number: u64) -> String {
     format!("filled/{number:010}")
 }
 
-/// The ETag of each.
+/// Returns the ETag that all objects share.
 pub(super) fn etag() -> ETag {
     ETag { md5: EMPTY_MD5, parts: None }
 }
 
 impl Objects {
-    /// Makes their bucket, takes a lease, and stores the first one as a gateway does: the group knows the lease then, and takes such objects.
+    /// Creates the bucket, acquires a lease, and commits the first object as a gateway would, so that the group knows the lease and accepts the other objects.
     pub(super) async fn create(cluster: &Cluster, count: u64) -> Result<Self> {
         let http = cluster.http.first().context("no gateway serves HTTP")?;
         S3::new(http, "us-east-1", BUCKET, KEYS.0, KEYS.1)?.create_bucket().await?;
         let metadata = connect(&cluster_section_of(&cluster.dir)?).await?;
-        // With so many objects the group would be split before the word comes, and once more while they are counted.
+        // Disable automatic splitting, which would otherwise split the group before the request, and again while the objects are counted.
         if let Err(error) = metadata.cluster(ClusterCommand::LimitGroups { objects: Some(0) }).await? {
             bail!("failed to disable automatic splitting: {error}");
         }
@@ -76,19 +76,19 @@ impl Objects {
         Ok(objects)
     }
 
-    /// Their numbers.
+    /// Returns the numbers of all objects, in ascending order.
     pub(super) fn numbers(&self) -> impl Iterator<Item = u64> + '_ {
         let count = usize::try_from(self.count).unwrap_or(usize::MAX);
         (0..self.end).filter(|number| self.contains(*number)).take(count)
     }
 
-    /// Whether there is one with this number.
+    /// Whether an object with this number exists.
     pub(super) fn contains(&self, number: u64) -> bool {
         let slot = usize::from(key_slot(self.bucket, &key(number)));
         number < self.end && self.slots.get(slot) == Some(&INDEX_GROUP)
     }
 
-    /// What a gateway sends to store one.
+    /// Builds the command that a gateway would send to store an object.
     pub(super) fn put(&self, number: u64) -> Result<Envelope<IndexCommand>> {
         let id = CommandId { lease: self.lease, sequence: FIRST_COMMAND + number };
         let header = |name: &str, value: String| (name.to_owned(), value);
@@ -101,7 +101,7 @@ impl Objects {
             checksums: Vec::new(),
             headers: Headers(vec![
                 header("content-type", "image/jpeg".to_owned()),
-                // It takes the place of an extent and of a tenth of a stripe's row.
+                // Padding that stands for one extent and a tenth of a stripe row.
                 header("x-amz-meta-origin", format!("{mixed:016x}{:016x}", mixed.rotate_left(29) ^ !number)),
             ]),
             body: Body::Extents(Vec::new()),
@@ -111,7 +111,7 @@ impl Objects {
         Ok(Envelope { id, config: ConfigVersion(u64::MAX), command })
     }
 
-    /// Lets the group forget its replies to commands up to this number.
+    /// Builds a command that lets the group discard its stored replies to commands up to `number`.
     pub(super) fn forget_replies(&self, number: u64) -> Envelope<IndexCommand> {
         let watermark = Watermark { commands_below: FIRST_COMMAND + number + 1, ..Watermark::default() };
         let command = IndexCommand::Watermark { lease: self.lease, watermark };

@@ -1,4 +1,4 @@
-//! The split while it lasts: which phase took how long, what the replicas needed for it, and who was killed.
+//! Monitors a split in progress: the duration of each phase, the replicas' resource usage, and the leaders killed.
 
 use super::tables::replicas;
 use crate::cluster::{Cluster, METAS};
@@ -18,23 +18,22 @@ use tenfour_types::MetaGroupId;
 use tokio::time::{Instant, sleep};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// A leader is killed while the replicas copy: when the first of them has its copy, or after this.
+/// During the copy phase, the leader is killed when the first replica has finished copying, or after this time.
 const KILL_AFTER: Duration = Duration::from_secs(30);
 
-/// What was seen of it.
+/// Observations made during a split.
 #[derive(Default)]
 pub(super) struct SplitProgress {
-    /// Each phase with the time that it took.
+    /// Duration of each phase.
     pub(super) phases: Vec<(SplitPhase, Duration)>,
-    /// The most memory of a metadata replica, KiB.
+    /// Peak memory of any metadata replica.
     pub(super) memory_kib: u64,
-    /// The most that a replica's folder took on its disk, bytes.
+    /// Peak disk usage of any replica's directory.
     pub(super) disk_bytes: u64,
-    /// The leaders that were killed.
     pub(super) killed: Vec<InjectedFault>,
 }
 
-/// What a phase is, for people.
+/// Returns the phase's label in the report.
 pub(super) fn phase_name(phase: SplitPhase) -> &'static str {
     match phase {
         SplitPhase::Copying => "copied the group",
@@ -44,7 +43,7 @@ pub(super) fn phase_name(phase: SplitPhase) -> &'static str {
 }
 
 impl SplitProgress {
-    /// Looks on until the split is complete. With `kills`, whoever leads the group is killed while it is copied, and while rows are removed.
+    /// Polls until the split is complete. With `kill_leaders`, kills the group's leader once during copying and once during trimming.
     pub(super) async fn watch(
         cluster: &Cluster,
         metadata: &Metadata,
@@ -64,12 +63,12 @@ impl SplitProgress {
                 Ok(Some(split)) => {
                     progress.record_phase(split.phase, elapsed);
                     if kill_leaders && progress.may_kill(&split) {
-                        // Else nobody leads just then.
+                        // Errors are ignored: the group may have no leader at the moment.
                         progress.killed.extend(kill_leader(cluster, metadata, split.parent, journal).await);
                     }
                     format!("{split:?}")
                 }
-                // Where nobody leads just then.
+                // Expected while there is no leader.
                 Err(error) => error.to_string(),
             };
             if started.elapsed() > timeout {
@@ -110,12 +109,12 @@ impl SplitProgress {
     }
 }
 
-/// What the largest folder of a replica takes on its disk now, bytes.
+/// Returns the current disk usage of the largest replica directory.
 pub(super) fn largest_replica_bytes(cluster: &Cluster) -> u64 {
     replicas(&cluster.dir).iter().map(|dir| disk_usage(dir)).max().unwrap_or(0)
 }
 
-/// Files may go meanwhile.
+/// Ignores errors, since files may be deleted concurrently.
 fn disk_usage(dir: &Path) -> u64 {
     let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
     let bytes = entries.map(|entry| match entry.metadata() {

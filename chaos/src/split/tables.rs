@@ -1,7 +1,6 @@
-//! Fills the tables of metadata replicas that do not run, which is many times as fast as through their log.
+//! Fills the tables of stopped metadata replicas directly, which is many times faster than going through the Raft log.
 //!
-//! The state machine applies the commands to the tables of one replica, as if its last leader had led on. Then all have these tables, and each log goes
-//! on behind them when its replica starts, as after a snapshot.
+//! The state machine applies the commands to one replica's tables, as if the last leader had committed them. The tables are then copied to the other replicas. At startup each log resumes after them, as it does after a snapshot.
 
 use super::objects::Objects;
 use crate::cluster::METAS;
@@ -11,23 +10,23 @@ use std::path::{Path, PathBuf};
 use std::time::Instant;
 use tenfour_metadata::server::bench::IndexGroup;
 
-/// Commands that are applied together; the group forgets its replies after as many.
+/// Commands per batch. The group discards its stored replies after each batch.
 const BATCH_SIZE: usize = 4096;
-/// What an object takes on the disks of all replicas, with a copy of each, and what merging the tables needs beside them, bytes.
+/// Disk space per object over all replicas, including a copy of each and headroom for compaction.
 const BYTES_PER_OBJECT: u64 = 1400;
-/// What everything else takes, bytes.
+/// Disk space for everything other than the objects.
 const BASE_BYTES: u64 = 4 << 30;
-/// How often it is said how far the work is.
+/// Number of progress reports.
 const PROGRESS_STEPS: u64 = 10;
-/// Which rows were changed by which entry, beside the tables: the next backup reads everything instead.
+/// Directory of the change log, which records the rows changed by each entry. It is removed, so the next backup is a full one.
 const CHANGE_LOG_DIR: &str = "changed";
 
-/// The folder of each replica, in that of the cluster.
+/// Returns the data directory of each replica.
 pub(super) fn replicas(cluster: &Path) -> Vec<PathBuf> {
     (1..=METAS).map(|number| cluster.join(format!("meta-{number}")).join("data")).collect()
 }
 
-/// Refuses what a disk has no room for, before anything is written.
+/// Fails early if the disk has too little free space for the objects.
 pub(super) fn check_space(dir: &Path, objects: u64) -> Result<()> {
     let disk = rustix::fs::statvfs(dir).with_context(|| format!("failed to stat {}", dir.display()))?;
     let (free, needed) =
@@ -43,14 +42,14 @@ pub(super) fn check_space(dir: &Path, objects: u64) -> Result<()> {
     Ok(())
 }
 
-/// Stores all objects, in the folder of a cluster that was stopped. Blocks.
+/// Stores all objects in the directory of a stopped cluster. Blocking.
 pub(super) fn fill(cluster: &Path, objects: &Objects) -> Result<()> {
     let mut replicas = replicas(cluster);
     let mut applied = Vec::new();
     for replica in &replicas {
         applied.push(IndexGroup::open(replica)?.applied());
     }
-    // It has all that was ever acknowledged: who leads has applied it.
+    // The most advanced replica has every acknowledged command, since the leader applied it.
     let furthest =
         (0..replicas.len()).max_by_key(|at| applied.get(*at).copied()).context("there are no replicas")?;
     let first = replicas.swap_remove(furthest);

@@ -1,4 +1,4 @@
-//! What has to hold of the objects after the split: each is in one of the two groups, is counted there, is listed, and is answered for.
+//! Verifies the objects after a split: each must be in one of the two groups, and be counted, listed and readable there.
 
 use super::objects::{BUCKET, Objects, etag, key};
 use crate::checks::Violation;
@@ -12,13 +12,13 @@ use tenfour_metadata_client::api::{IndexQuery, IndexResponse, ListEntry, ListReq
 use tenfour_types::limits::LIST_KEYS_MAX;
 use tenfour_types::{MetaGroupId, key_slot};
 
-/// Objects that clients ask for, evenly chosen.
+/// Number of evenly spaced objects that are checked with HEAD.
 const HEAD_SAMPLES: u64 = 1000;
-/// Parts of the bucket that they list, and the numbers that each has room for: two digits.
+/// Number of prefixes that are listed. Each covers the last two digits of the object number.
 const LIST_SAMPLES: u64 = 50;
 const NUMBERS_PER_LIST: u64 = 100;
 
-/// What breaks a promise, and how many objects each group has.
+/// Returns the number of objects in each group, and any violations.
 pub(super) async fn check(
     cluster: &Cluster,
     metadata: &Metadata,
@@ -52,7 +52,7 @@ pub(super) async fn check(
     Ok((counts, violations))
 }
 
-/// How many of them a group lists, and the first whose key is another group's. No key is there twice: each has one slot, and each slot one group.
+/// Returns the number of objects that a group lists, and the first key that belongs to another group. Without such a key there are no duplicates, since each key has one slot and each slot one group.
 async fn list(metadata: &Metadata, group: MetaGroupId, objects: &Objects) -> Result<(u64, Option<String>)> {
     let (slots, mut after) = (metadata.config().slots.clone(), None);
     let (mut count, mut misplaced) = (0, None);
@@ -87,7 +87,7 @@ async fn usage_count(metadata: &Metadata, group: MetaGroupId, objects: &Objects)
     Ok(usage.iter().map(|usage| usage.used.objects).sum())
 }
 
-/// What clients see of some, through all gateways in turn.
+/// Checks a sample of the objects with HEAD and LIST requests, rotating through the gateways.
 async fn sample_requests(cluster: &Cluster, objects: &Objects) -> Result<Vec<Violation>> {
     let clients: Vec<S3> = cluster
         .http
@@ -124,7 +124,7 @@ async fn sample_requests(cluster: &Cluster, objects: &Objects) -> Result<Vec<Vio
     Ok(violations)
 }
 
-/// So many numbers, as far as there are as many.
+/// Returns up to `parts` evenly spaced object numbers.
 fn evenly_spaced(objects: &Objects, parts: u64) -> impl Iterator<Item = u64> {
     let end = objects.end;
     (0..parts.min(end)).map(move |part| part * end / parts.min(end))

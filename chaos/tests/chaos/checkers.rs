@@ -1,4 +1,4 @@
-//! The checkers catch what they are for, and accept what a store may do: histories by hand, and of a simulated register.
+//! Tests that the checkers detect violations and accept legal behaviour, using fixed histories and a simulated register.
 
 use proptest::prelude::*;
 use tenfour_chaos::checks::check;
@@ -139,7 +139,7 @@ fn unknown_write_applies_at_most_once() {
     assert_caught(&[get(Some(1), (0, 10)), put_unknown(1, (20, 30))], "explains GET");
 }
 
-/// As after minutes of faults: writes of every kind whose outcome nobody knows, and others that overlap.
+/// Resembles minutes of faults: writes of every kind with unknown outcomes, and others that overlap.
 #[test]
 fn many_unknown_outcomes_hide_no_violation() {
     let mut history = Vec::new();
@@ -227,7 +227,7 @@ fn removing_latest_version_exposes_previous() {
     assert_accepted(&then(Some(2), (45, 70)));
     assert_caught(&then(Some(2), (60, 70)), "explains GET");
     assert_caught(&then(None, (60, 70)), "explains GET");
-    // Nobody knows which of two was first.
+    // The order of two concurrent writes is unknown.
     let three =
         [add(1, (0, 10)), add(2, (0, 10)), add(3, (20, 30)), remove(value(3), (40, 50), Outcome::Done)];
     for seen in [1, 2] {
@@ -284,7 +284,7 @@ fn removal_of_locked_version_is_caught() {
         assert_caught(&removal(key, false, Outcome::Done), "removed a locked version");
         assert_accepted(&removal(key, false, Outcome::Refused));
         let deleted = record(key, (40, 50), Action::GetVersion(value(1)), Outcome::Saw(None));
-        // Whoever got no answer did not remove it either.
+        // A forbidden removal with an unknown outcome cannot have taken effect either.
         assert_caught(&[&removal(key, false, unknown())[..], &[deleted]].concat(), "explains GET");
     }
     assert_caught(&removal("held/0", true, Outcome::Done), "removed a locked version");
@@ -314,7 +314,7 @@ fn version_listing_must_be_complete() {
     assert_caught(&with(&[(newest, false), (marker, true)], (80, 90)), "had been superseded");
     assert_caught(&with(&[(value(1), false), (newest, true), (marker, false)], (55, 90)), "which is newer");
     assert_caught(&with(&[(newest, true), (marker, false), (value(9), false)], (80, 90)), "was never added");
-    // Its objects are listed as those of any bucket.
+    // Current objects are listed as in any other bucket.
     let latest = |seen: &[(&str, u32)]| {
         let listing = Record { action: Action::ListLatest, ..list(seen, (80, 90)) };
         [&stored[..], &[listing]].concat()
@@ -349,7 +349,7 @@ fn guest_is_served_only_while_allowed() {
     assert_caught(&then((20, 30), Outcome::Refused), "I12 guest-1: GET of a guest through test was denied");
     assert_accepted(&then((120, 130), Outcome::Refused));
     assert_caught(&then((120, 130), Outcome::Done), "succeeded, although it had been forbidden");
-    // What ran while the right changed may have come before or after, and what nobody knows judges nobody.
+    // Either outcome is legal for a request that overlaps a permission change, or follows a change with an unknown outcome.
     for when in [(95, 120), (105, 130), (190, 205), (300, 310)] {
         assert_accepted(&then(when, Outcome::Done));
         assert_accepted(&then(when, Outcome::Refused));
@@ -379,7 +379,7 @@ fn visitor_access_follows_bucket_policy() {
         "GET of a visitor through test succeeded",
     );
     assert_caught(&then(read, (20, 30), Outcome::Refused), "was denied, although it had been allowed");
-    // Both the policy before and the one after say the same of what ran while it changed.
+    // A request that overlaps a change is still checked if the old and new policies agree on it.
     assert_caught(&then(read, (95, 105), Outcome::Refused), "was denied, although it had been allowed");
     assert_caught(
         &then(VisitorOperation::Write(0), (95, 205), Outcome::Done),
@@ -387,7 +387,7 @@ fn visitor_access_follows_bucket_policy() {
     );
     assert_accepted(&then(write, (95, 105), Outcome::Done));
     assert_accepted(&then(write, (95, 105), Outcome::Refused));
-    // Nobody knows when the last one counts.
+    // The last change has an unknown outcome, so it may take effect at any time.
     assert_accepted(&then(read, (300, 310), Outcome::Done));
     assert_accepted(&then(read, (300, 310), Outcome::Refused));
     assert_caught(
@@ -405,11 +405,10 @@ fn history_file_round_trips() {
     assert_eq!(load(&path).expect("loaded"), history);
 }
 
-/// A step of a simulated client: what it does, how long it waits before and after the moment at which it happens, and what becomes of the answer.
+/// One step of a simulated client: the operation type, the pause before it, the delays before and after it takes effect, and whether the response is lost.
 type Step = (u8, u64, u64, u64, u8);
 
-/// What clients would see of a true register: each operation happens at one moment within its interval, or its answer is lost, and then it
-/// happens late or never.
+/// Generates the history of a correct register. Each operation takes effect at one instant within its interval, unless its response is lost, in which case it may do so late or never.
 fn simulated(clients: &[Vec<Step>]) -> Vec<Record> {
     let mut pending = Vec::new();
     let mut number = 0;
@@ -462,7 +461,7 @@ fn simulated(clients: &[Vec<Step>]) -> Vec<Record> {
     history
 }
 
-/// The same of a key that keeps its versions: what is removed is one that its client can know of.
+/// Like `simulated`, for a versioned key. Clients remove only versions whose ids they can know.
 fn simulated_versions(clients: &[Vec<Step>]) -> Vec<Record> {
     let mut pending = Vec::new();
     let mut number = 0;
@@ -505,7 +504,7 @@ fn simulated_versions(clients: &[Vec<Step>]) -> Vec<Record> {
                 }
                 (None, Action::RemoveVersion { version, bypass: false })
             }
-            // Nobody asked for what cannot be named yet.
+            // No version id is known yet, so the removal was never requested.
             3..=5 if outcome != Outcome::Done => continue,
             _ => {
                 let seen = versions.last().copied().filter(|version| !version.is_marker());
@@ -554,13 +553,13 @@ proptest! {
             Action::Put { value, .. } => Some(value),
             _ => None,
         };
-        // After everything, one more write is acknowledged, and then the old version is read.
+        // Append an acknowledged write, followed by a read of the old version.
         history.push(put(90_000, (end, end + 1)));
         let late = history.iter().any(|record| matches!(record.outcome, Outcome::Unknown(_)) && record.action == Action::Delete);
         history.push(record("k", (end + 2, end + 3), Action::Get, Outcome::Saw(stale)));
         let records: Vec<&Record> = history.iter().collect();
         let verdict = register::check(&records);
-        // A DELETE whose outcome is unknown may come now, and explain that there is nothing.
+        // A DELETE with an unknown outcome may take effect now, which would explain an empty read.
         let may_be_gone = stale.is_none() && late;
         prop_assert!(may_be_gone || matches!(verdict, Verdict::Violation(_)), "{verdict:?}");
     }
@@ -572,7 +571,7 @@ fn losses(nodes: usize, disks: usize, replicas: usize) -> Losses {
     Losses { nodes: Some(nodes), disks: Some(disks), replicas: Some(replicas) }
 }
 
-/// One `ok` sample per second, of a cluster that survives three nodes.
+/// Builds one healthy sample per second, for a cluster that tolerates three node losses.
 fn samples(claims: &[Losses]) -> Vec<Sample> {
     let sample = |(second, claimed): (u64, &Losses)| {
         let started = second * SECOND;

@@ -1,4 +1,4 @@
-//! The reader of disks finds what is there, what is damaged, what is missing and what nobody named, on real targets.
+//! Tests that the disk checker finds intact, damaged, missing and orphaned shards on real targets.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -56,7 +56,7 @@ fn row(map: &ClusterMap, counter: u64) -> StripeRow {
     }
 }
 
-/// Stores the shards of these stripes on the targets of the one group, each in its node's folder.
+/// Stores the stripes' shards on the targets of the only placement group, each in its node's directory.
 fn store(cluster: &Path, map: &ClusterMap, stripes: &[StripeId]) {
     for index in ShardIndex::all() {
         let id = map.groups[0].slot(index).target;
@@ -110,7 +110,7 @@ fn reports_intact_damaged_missing_and_orphaned_shards() {
     assert_eq!((found.stripes, found.intact), (3, 2));
     assert_eq!(found.violations(true).len(), 1);
 
-    // A bit of the last byte of the first shard on one disk.
+    // Flip a bit in the last byte of the first shard on one disk.
     let segment = dir.path().join("node-05/target/segment-00000000");
     let mut bytes = std::fs::read(&segment).unwrap();
     bytes[8192 + header_bytes(PAYLOAD) + PAYLOAD - 1] ^= 1;
@@ -124,12 +124,12 @@ fn reports_intact_damaged_missing_and_orphaned_shards() {
 fn damage_is_local_and_lost_disks_have_no_orphans() {
     let (dir, mut map) = (tempfile::tempdir().unwrap(), map());
     store(dir.path(), &map, &[stripe(1), stripe(2)]);
-    // The head of the second record, in the payload of the first.
+    // Copy the second record's header into the first record's payload.
     let segment = dir.path().join("node-05/target/segment-00000000");
     let (mut bytes, second) = (std::fs::read(&segment).unwrap(), 8192 + record_bytes(PAYLOAD));
     bytes.copy_within(second..second + 4096, 8192 + 4096);
     std::fs::write(&segment, bytes).unwrap();
-    // A bit of a block table: no node finds that record again.
+    // Flip a bit in a block table, after which no node could find the record.
     let segment = dir.path().join("node-06/target/segment-00000000");
     let mut bytes = std::fs::read(&segment).unwrap();
     bytes[8192 + TABLE_OFFSET] ^= 1;

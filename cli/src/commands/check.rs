@@ -12,10 +12,10 @@ use tenfour_report::repair;
 use tenfour_report::space::{SpaceUsage, object_bytes_left};
 use tenfour_types::{NodeId, Scaled};
 
-/// There is an answer within this: who runs checks on other machines gives many of them up after 10 s.
+/// Monitoring systems commonly time out remote checks after 10 s.
 const DEADLINE: Duration = Duration::from_secs(9);
 
-/// The further losses that the cluster has to survive.
+/// Number of further failures that the cluster must tolerate.
 #[derive(Clone, Copy, Debug)]
 pub struct Required {
     /// The value of `--check`.
@@ -24,7 +24,7 @@ pub struct Required {
     pub disks: Option<usize>,
 }
 
-/// Fails unless the cluster survives these losses, and that of a metadata replica, and accepts writes.
+/// Fails unless the cluster accepts writes, and tolerates the required failures and the loss of a metadata replica.
 pub async fn run(cluster: &ClusterArguments, required: Required) -> Result<()> {
     match collect(cluster).await.and_then(|health| evaluate(&health, required)) {
         Ok(summary) => {
@@ -49,7 +49,7 @@ async fn collect(cluster: &ClusterArguments) -> Result<Health> {
     })?
 }
 
-/// The line to print, as an error if the check fails.
+/// Returns the line to print; as an error if the check fails.
 fn evaluate(health: &Health, required: Required) -> Result<String> {
     let mut problems = Vec::new();
     let required_disks = required.disks.unwrap_or(0);
@@ -78,7 +78,7 @@ fn evaluate(health: &Health, required: Required) -> Result<String> {
             problems.push("a metadata group is not responding".to_owned());
         }
         None => problems.push("a metadata group has no majority".to_owned()),
-        // With all replicas present there are fewer than three, as on a single host.
+        // No replica is missing, so the cluster has fewer than three, as on a single host.
         Some(0) if required.nodes == 0 && health.has_all_replicas() => {}
         Some(0) => problems.push("no other metadata replica may be lost".to_owned()),
         Some(_) => {}
@@ -103,7 +103,7 @@ fn evaluate(health: &Health, required: Required) -> Result<String> {
     Ok(line + &damage)
 }
 
-/// What is not there now, whether or not enough is left.
+/// Describes the current failures, whether or not the check passes.
 fn describe_damage(health: &Health) -> String {
     let status = &health.status;
     let down = health.effective_map.nodes.iter().filter(|(_, node)| node.state == NodeState::Down);
@@ -138,7 +138,7 @@ mod tests {
     use tenfour_types::shard_service::TargetStatus;
     use tenfour_types::{LeaseId, MetaGroupId, TargetId};
 
-    /// Disks are dealt out to the nodes in turn; the first `down` nodes are down.
+    /// Assigns disks to nodes round-robin; the first `down` nodes are down.
     fn status(nodes: u32, disks: u32, down: u32) -> ClusterStatus {
         let mut map = ClusterMap::default();
         for id in 1..=disks {

@@ -1,4 +1,4 @@
-//! `tenfour config`: makes, checks and shows the file that all hosts of a cluster share.
+//! `tenfour config`: creates, validates and shows the configuration file shared by all hosts of a cluster.
 
 use anyhow::{Context, Result, bail};
 use rand::RngExt;
@@ -74,7 +74,6 @@ pub struct ShowArguments {
     defaults: bool,
 }
 
-/// Runs one.
 pub fn run(command: ConfigCommand) -> Result<()> {
     match command {
         ConfigCommand::New(arguments) => create(&arguments),
@@ -181,7 +180,7 @@ fn show(arguments: &ShowArguments) -> Result<()> {
     Ok(())
 }
 
-/// All options of a process, read as it reads them.
+/// Returns a process's options as it would load them, including defaults.
 fn effective_options(role: &str, file: &Path, host: Option<&str>) -> Result<Table> {
     fn load<T: ProcessFile + Serialize>(file: &Path, host: Option<&str>) -> Result<Table> {
         Ok(Table::try_from(config::read_process_config::<T>(file, host)?)?)
@@ -193,7 +192,7 @@ fn effective_options(role: &str, file: &Path, host: Option<&str>) -> Result<Tabl
     }
 }
 
-/// The options that can be left out, as they are then.
+/// Returns the optional settings with their default values.
 fn defaults(role: &str) -> Result<Table> {
     let needed = match role {
         "meta" => "id = 1\nlisten = '127.0.0.1:1'\nfolder = ''\npeers = {}",

@@ -1,4 +1,4 @@
-//! What operators run: a cluster on one machine, a look at a cluster, and changes to it.
+//! Operator commands: running a single-machine cluster, inspecting a cluster, and administering it.
 
 pub mod admin;
 pub mod check;

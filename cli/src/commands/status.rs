@@ -43,7 +43,7 @@ pub struct StatusArguments {
     check_disks: Option<usize>,
 }
 
-/// Prints how the cluster fares.
+/// Prints the cluster's status.
 pub async fn run(arguments: StatusArguments) -> Result<()> {
     if arguments.check.is_some() || arguments.check_disks.is_some() {
         let required = check::Required { nodes: arguments.check.unwrap_or(0), disks: arguments.check_disks };
@@ -63,11 +63,11 @@ pub async fn run(arguments: StatusArguments) -> Result<()> {
     Ok(())
 }
 
-/// All that is shown.
+/// The data that `tenfour status` prints.
 struct Report {
     overview: Overview,
     config: Arc<Config>,
-    /// What the gateways of a cluster of this machine have counted; `None` when that is not to be had here.
+    /// Summed gateway counters of a single-machine cluster; `None` if they are not available here.
     counters: Option<Counters>,
 }
 
@@ -195,7 +195,7 @@ fn print_health(health: &Health) {
     println!();
 }
 
-/// What the gateways did, by transport and by stage, since they started.
+/// Prints the gateways' counters since startup, by transport and by stage.
 fn print_counters(counters: &Counters) {
     let counter = |name: &str| counters.get(name).copied().unwrap_or(0);
     println!();

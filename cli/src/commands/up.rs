@@ -136,7 +136,7 @@ impl UpArguments {
         })
     }
 
-    /// The targets of events, checked, wherever the gateways look from.
+    /// Reads and validates the event targets. Paths are made absolute for the gateway processes.
     fn event_targets(&self) -> Result<Vec<EventsSection>> {
         let Some(file) = &self.events else { return Ok(Vec::new()) };
         let mut targets = config::read::<EventsFile>(file)?.events;
@@ -147,7 +147,7 @@ impl UpArguments {
         Ok(targets)
     }
 
-    /// The files for TLS, wherever the gateways look from. Links stay links: who renews a certificate may move them.
+    /// Validates the TLS files and makes their paths absolute. Symlinks are not resolved, because certificate renewal may repoint them.
     fn tls_files(&self) -> Result<Option<TlsFiles>> {
         let (Some(certificate), Some(key)) = (&self.tls_certificate, &self.tls_key) else { return Ok(None) };
         let [certificate, key] = [certificate, key].map(std::path::absolute);
@@ -157,12 +157,12 @@ impl UpArguments {
     }
 }
 
-/// The domain, checked; empty for none.
+/// Validates a domain. An empty string means none.
 fn domain_or_none(text: &str) -> Result<String, tenfour_s3::DomainError> {
     if text.trim().is_empty() { Ok(String::new()) } else { tenfour_s3::domain(text) }
 }
 
-/// Starts the cluster and keeps it up.
+/// Starts the cluster and supervises it until shutdown.
 pub async fn run(arguments: UpArguments) -> Result<()> {
     arguments.fabric.check()?;
     if let Some(level) = arguments.level {
@@ -192,7 +192,7 @@ fn print_welcome(cluster: &LocalCluster) {
     let console = cluster.layout.console().map_or_else(String::new, |at| {
         format!("  console     {}\n", console::url(at, first.starts_with("https:")))
     });
-    // Whoever started it may have stopped reading: that is no reason to end.
+    // Ignore write errors: a closed stdout must not stop the cluster.
     let _ = writeln!(
         std::io::stdout(),
         "\ntenfour is up: {} metadata replicas, {} nodes, {} gateway{}\n\n  S3          {}\n{rdma}{console}  region      {region}\n  access key  {}\n  secret key  {}\n  data        {}\n\nTry it:\n\n  export AWS_ACCESS_KEY_ID={} AWS_SECRET_ACCESS_KEY={} AWS_DEFAULT_REGION={region} AWS_ENDPOINT_URL={first}\n  aws s3 mb s3://photos\n  aws s3 cp README.md s3://photos/\n  aws s3 ls --recursive s3://photos\n\n`tenfour status --data {}` shows its health; Ctrl-C stops it.",

@@ -1,6 +1,6 @@
-//! The demo's second opinion: a process of its own that reads objects over S3 and compares every byte with what was stored.
+//! The demo's independent verifier: a separate process that reads objects over S3 and compares every byte with the original.
 //!
-//! It shares nothing with the process that wrote them but a list: key, and the file or the seed that the content came from.
+//! It shares only a list with the writing process: each key, and the file or seed of its content.
 
 use anyhow::{Context, Result, bail};
 use serde::{Deserialize, Serialize};
@@ -10,7 +10,7 @@ use tenfour_client::{Pattern, S3};
 use tenfour_daemon::files::PathContext;
 use tenfour_types::TimeScale;
 
-/// Objects read at the same time.
+/// Number of objects read concurrently.
 const CONCURRENCY: usize = 16;
 
 /// Options of the hidden command `demo-compare`.
@@ -24,48 +24,39 @@ pub struct CompareArguments {
     pub timeout_scale: TimeScale,
 }
 
-/// What was stored, and where it can be read.
+/// The objects to verify, and the endpoint and credentials for reading them.
 #[derive(Serialize, Deserialize, Clone)]
 pub struct ObjectList {
-    /// Where S3 is served.
+    /// The S3 endpoint URL.
     pub endpoint: String,
     /// The region to sign for.
     pub region: String,
-    /// The bucket.
     pub bucket: String,
-    /// The reader's access key.
     pub access_key: String,
-    /// The reader's secret key.
     pub secret_key: String,
-    /// The objects.
     pub objects: Vec<StoredObject>,
 }
 
-/// One object.
 #[derive(Serialize, Deserialize, Clone)]
 pub struct StoredObject {
-    /// Its key.
     pub key: String,
-    /// Where its content came from.
     pub content: Content,
 }
 
-/// Where an object's content came from.
+/// The source of an object's content.
 #[derive(Serialize, Deserialize, Clone)]
 pub enum Content {
-    /// A file.
     File(PathBuf),
-    /// Made up.
+    /// Pseudo-random data generated from a seed.
     Pattern {
-        /// From this.
         seed: u64,
-        /// So long, bytes.
+        /// Length in bytes.
         len: u64,
     },
 }
 
 impl Content {
-    /// Its length, bytes.
+    /// Returns the length in bytes.
     pub fn bytes(&self) -> Result<u64> {
         match self {
             Self::File(path) => Ok(std::fs::metadata(path).with_path(path)?.len()),
@@ -75,13 +66,12 @@ impl Content {
 }
 
 impl ObjectList {
-    /// A client of the bucket.
     pub fn client(&self) -> Result<S3> {
         Ok(S3::new(&self.endpoint, &self.region, &self.bucket, &self.access_key, &self.secret_key)?)
     }
 }
 
-/// Reads and compares all of them; an error names the first that differs.
+/// Verifies all listed objects. The error names the first mismatch found.
 pub async fn run(arguments: CompareArguments) -> Result<()> {
     arguments.timeout_scale.set_for_process();
     let list: ObjectList =

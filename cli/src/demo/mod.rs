@@ -1,4 +1,4 @@
-//! `tenfour demo`: the main job told as a story, every step checked.
+//! `tenfour demo`: stores objects, kills four nodes and reads everything back, checking each step.
 
 pub mod compare;
 mod steps;
@@ -28,7 +28,7 @@ pub struct DemoArguments {
     pub keep: bool,
 }
 
-/// Tells the story; an error when any line of its table has a cross.
+/// Runs the demo. Fails if any check fails.
 pub async fn run(arguments: DemoArguments) -> Result<()> {
     for file in &arguments.files {
         if !file.is_file() {
@@ -44,7 +44,7 @@ pub async fn run(arguments: DemoArguments) -> Result<()> {
         requested = tenfour_daemon::process::shutdown_signal(false) => { requested?; None }
     };
     let Some(failed) = result else {
-        // The children end with this process; their folder goes with it.
+        // The child processes exit with this one, and the temporary directory is removed.
         bail!("stopped");
     };
     if arguments.keep || !matches!(failed, Ok(0)) {
@@ -57,7 +57,7 @@ pub async fn run(arguments: DemoArguments) -> Result<()> {
     }
 }
 
-/// How much is made up.
+/// Amount of data to generate.
 struct DataSize {
     large: ByteSize,
     small_objects: u64,

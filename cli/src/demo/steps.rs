@@ -1,4 +1,4 @@
-//! The steps of the demo, and the line that each writes into the table.
+//! The steps of the demo. Each adds a line to the table of results.
 
 use super::compare::{Content, ObjectList, StoredObject};
 use super::{DataSize, DemoArguments};
@@ -26,17 +26,17 @@ use tenfour_report::units::{ByteSize, Period};
 use tenfour_types::{Scaled, StripeId, TimeScale};
 use tokio::process::Command;
 
-/// Nodes that die: as many as 10+4 survives.
+/// Number of nodes to kill: the most that 10+4 tolerates.
 const VICTIMS: usize = 4;
-/// How long each wait of the story may take.
+/// Timeout of each wait in the demo.
 const STEP_TIMEOUT: Duration = Duration::from_secs(30);
-/// Objects written at the same time.
+/// Number of objects written concurrently.
 const CONCURRENCY: usize = 16;
-/// Largest of the small objects, bytes.
+/// Maximum size of a small object, in bytes.
 const SMALL_BYTES_MAX: u64 = 64 << 10;
 const BUCKET: &str = "demo";
 
-/// Plays all of it; returns how many checks failed.
+/// Runs all steps and returns the number of failed checks.
 pub(super) async fn run(arguments: &DemoArguments, seed: u64, dir: &Path) -> Result<usize> {
     let started = Instant::now();
     let mut demo = Demo::start(arguments, seed, dir).await?;
@@ -91,7 +91,7 @@ impl<'a> Demo<'a> {
             fabric: arguments.fabric.clone(),
             etag: "md5".to_owned(),
             codec: "auto".to_owned(),
-            // What is read back is to come from the nodes that are left.
+            // Disable the cache, so that reads must come from the surviving nodes.
             cache: ByteSize::default(),
             credentials: None,
             segment: ByteSize::mib(32),
@@ -168,7 +168,7 @@ impl<'a> Demo<'a> {
         self.read_back("everything read back again", &[objects, during].concat()).await
     }
 
-    /// One large object and many small ones, between 1 byte and 64 KiB.
+    /// Generates one large object, and small ones of 1 byte to 64 KiB.
     fn generate_objects(&mut self, prefix: &str, large_bytes: u64, small_objects: u64) -> Vec<StoredObject> {
         let sizes =
             (0..small_objects).map(|_| self.random.random_range(1..=SMALL_BYTES_MAX)).collect::<Vec<_>>();
@@ -214,7 +214,7 @@ impl<'a> Demo<'a> {
         Ok(())
     }
 
-    /// Asks the nodes to read every shard of the stripes that are not in `known`; returns all ids.
+    /// Has the nodes read every shard of the stripes that are not in `known`, and returns the ids of those stripes.
     async fn check_widths(&mut self, what: &str, known: &BTreeSet<StripeId>) -> Result<BTreeSet<StripeId>> {
         let mut rows = all_stripes(self.cluster.metadata()).await?;
         rows.retain(|row| !known.contains(&row.id));
@@ -224,8 +224,7 @@ impl<'a> Demo<'a> {
         Ok(rows.iter().map(|row| row.id).collect())
     }
 
-    /// Waits until every shard is on a node of its own. What a late node did not take in time is on another one, until repair has moved
-    /// it; and who loses that one loses two.
+    /// Waits until every shard is on its own node. A shard that a slow node missed stays on a substitute until repair moves it, and killing that substitute would lose two shards.
     async fn wait_for_placement(&self) -> Result<()> {
         let end = Instant::now() + STEP_TIMEOUT.scaled();
         loop {
@@ -241,7 +240,7 @@ impl<'a> Demo<'a> {
         }
     }
 
-    /// Waits until the nodes that returned answer this process as well.
+    /// Waits until this process's gateway has reconnected to the restarted nodes.
     async fn wait_for_nodes(&self) {
         let end = Instant::now() + STEP_TIMEOUT.scaled();
         while self.gateway.connected_nodes() < self.cluster.nodes.len() && Instant::now() < end {
@@ -268,7 +267,7 @@ impl<'a> Demo<'a> {
         Ok(all)
     }
 
-    /// Drops the page cache and lets another process read and compare.
+    /// Drops the page cache, and verifies the objects in a separate process.
     async fn read_back(&mut self, what: &str, objects: &[StoredObject]) -> Result<()> {
         let list = ObjectList { objects: objects.to_vec(), ..self.list.clone() };
         let path = self.dir.join("list.json");
@@ -333,7 +332,7 @@ fn progress(what: &'static str, length: u64) -> ProgressBar {
         .with_message(what)
 }
 
-/// Asks the kernel to forget what it has read; only root may.
+/// Drops the kernel's page cache, which requires root.
 fn drop_caches() -> &'static str {
     rustix::fs::sync();
     match std::fs::write("/proc/sys/vm/drop_caches", "3") {

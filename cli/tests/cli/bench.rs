@@ -1,4 +1,4 @@
-//! The benchmarks of RDMA, as an operator runs them: they print their tables, and what they read is what was stored.
+//! Runs the benchmarks as an operator would, and checks that they print their tables and read back what they stored.
 
 use crate::common::{TestCluster, TestDirectory, free_ports, program};
 use std::path::Path;
@@ -33,7 +33,7 @@ fn fabric_bench_runs_on_shm_and_tcp() {
 fn rdma_bench_compares_with_http() {
     let temp_dir = TestDirectory::new();
     let rdma = format!("127.0.0.1:{}", free_ports(1));
-    // Without a cache, so that every GET asks nodes, of whose time a part of the report speaks.
+    // Disable the cache, so that every GET reads from the nodes and the breakdown includes their time.
     let up = ["--nodes", "3", "--cache", "0", "--timeout-scale", "2", "--rdma", &rdma];
     let up = TestCluster::start(&temp_dir, 1, &up);
     let (dir, json) = (up.dir.display().to_string(), temp_dir.path().join("rows.json"));
@@ -67,7 +67,7 @@ fn rdma_bench_compares_with_http() {
             }
         }
     }
-    // By hand, as for a gateway of another machine.
+    // Pass the endpoints explicitly, as for a remote gateway.
     let endpoint = format!("tcp:{rdma}");
     let keys = ["--access-key", &up.credentials.access_key, "--secret-key", &up.credentials.secret_key];
     let explicit = ["rdma", "--at", &endpoint, "--endpoint", &up.endpoints[0], "--sizes", "1B"];
@@ -120,7 +120,7 @@ fn training_bench_runs_over_http_and_shm_and_reuses_data() {
     let up = TestCluster::start(&temp_dir, 1, &["--nodes", "3", "--timeout-scale", "2", "--rdma", &rdma]);
     let (dir, json) = (up.dir.display().to_string(), temp_dir.path().join("rows.json"));
     let json_file = json.display().to_string();
-    // Some images share stripes, others do not; the shards are read by several ranges, and a checkpoint's last part is a short one.
+    // With these sizes, only some images share stripes, shards need several range requests, and a checkpoint's last part is short.
     let data = ["--images", "150", "--image-size", "80KiB", "--shard-size", "9MiB", "--seed", "7"];
     let training =
         ["--epochs", "2", "--workers", "3", "--batch", "16", "--step", "1ms", "--json", &json_file];
@@ -157,7 +157,7 @@ fn training_bench_runs_over_http_and_shm_and_reuses_data() {
         }
     }
 
-    // As any other S3 endpoint, known by its address and keys alone.
+    // Run as against any other S3 endpoint, with only an address and credentials.
     let Credentials { access_key, secret_key } = &up.credentials;
     let at = ["train", "--endpoint", &up.endpoints[0], "--access-key", access_key, "--secret-key"];
     let few = ["--ranks", "0", "--tenants", "0"];

@@ -1,4 +1,4 @@
-//! Whole clusters, driven from outside: S3 clients, two gateways, restarts, the demo, bad starts.
+//! End-to-end tests of whole clusters: S3 clients, two gateways, restarts, the demo and failed starts.
 
 use crate::common::{TestCluster, TestDirectory, block_on, http_get, program, python_tool, signal};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -26,7 +26,7 @@ fn small_demo_passes() {
     assert!(output_text.contains("4 of 14 nodes killed") && !output_text.contains('✘'), "{output_text}");
 }
 
-/// What others than its owner may read, write or enter.
+/// Lists the files under `dir` that have any group or other permissions.
 fn open_to_others(dir: &Path) -> String {
     let found = Command::new("find").arg(dir).args(["-perm", "/077"]).output().expect("find");
     String::from_utf8_lossy(&found.stdout).into_owned()
@@ -61,9 +61,9 @@ fn data_survives_restart() {
     assert_eq!(open_to_others(&up.dir), "", "the metadata holds all users' secret keys");
     let replica = up.dir.join("meta-1");
     up.stop();
-    // As earlier versions left it.
+    // Earlier versions created the directory with these permissions.
     std::fs::set_permissions(&replica, Permissions::from_mode(0o755)).expect("set permissions");
-    // Whoever starts it was given the keys before the secret one was rotated.
+    // Start with a stale secret key in the environment, as after a rotation.
     let older = [("TENFOUR_ACCESS_KEY", &*keys.access_key), ("TENFOUR_SECRET_KEY", "an-older-secret")];
     let up = TestCluster::try_start(&temp_dir, 1, &[], &older).expect("it starts");
     let output_text = std::fs::read_to_string(temp_dir.path().join("up.log")).expect("its log");
@@ -134,7 +134,7 @@ fn unmodified_s3_clients() {
             .current_dir(temp_dir.path())
             .env("AWS_ACCESS_KEY_ID", &keys.access_key)
             .env("AWS_SECRET_ACCESS_KEY", &keys.secret_key)
-            // A second attempt would hide an answer that the client did not understand.
+            // A retry would hide a response that the client failed to parse.
             .env("AWS_MAX_ATTEMPTS", "1")
             .output()
             .expect("aws");
@@ -204,7 +204,7 @@ fn client_trusting_the_certificate_is_served_over_tls() {
     assert!(
         std::fs::read(temp_dir.path().join("back")).expect("back") == Pattern::new(1, 20 << 20).to_bytes()
     );
-    // It speaks TLS by rustls, which takes no authority's certificate for a server's.
+    // obstore uses rustls, which rejects a CA certificate as a server certificate.
     let read = "import obstore, sys; from obstore.store import S3Store; from pathlib import Path; \
                 options = {'root_certificate': Path('cert.pem').read_bytes()}; \
                 store = S3Store('work', endpoint=sys.argv[1], region='us-east-1', client_options=options); \
@@ -279,7 +279,7 @@ fn processes_raise_open_file_limit_to_hard_limit() {
 #[test]
 fn objects_deleted_during_verify_are_not_reported_as_damage() {
     let temp_dir = TestDirectory::new();
-    // A backup would keep what is deleted.
+    // A backup would pin the deleted data.
     let up = TestCluster::start(&temp_dir, 1, &["--nodes", "3", "--metadata-backup-every", "0"]);
     let section = cluster_section_of(&up.dir).expect("its plan");
     let client = up.client(0, "verified");
@@ -361,7 +361,7 @@ fn exporter_reports_cluster_state() {
     assert_eq!(value("tenfour_metadata_flush_wait_seconds{replica=\"3\",group=\"1\"}"), Some(0.0));
     assert_eq!(value("tenfour_node_up{node=\"3\",rack=\"rack-1\"}"), Some(1.0));
     assert_eq!(value("tenfour_gateway_puts_total{gateway=\"gateway-1\"}"), Some(1.0));
-    // Of fourteen shards of 1.1 MiB this one has four or five; nodes tell of them with their next heartbeat.
+    // This node holds four or five of the fourteen 1.1 MiB shards, and reports them with its next heartbeat.
     let started = Instant::now();
     while value("tenfour_target_used_bytes{node=\"1\",target=\"1\"}") < Some(f64::from(4 << 20)) {
         assert!(started.elapsed() < Duration::from_secs(60), "{}", http_get(&address, "/metrics"));
@@ -377,7 +377,7 @@ fn exporter_reports_cluster_state() {
     assert!(exporter.wait().expect("it ends").success());
 }
 
-/// Exit status and standard output of a check, which says nothing elsewhere.
+/// Returns the exit status and standard output of `status --check`, and asserts that standard error is empty.
 fn check(nodes: &str, cluster_args: &[&str]) -> (Option<i32>, String) {
     let output = Command::new(program()).args(["status", "--check", nodes]).args(cluster_args).output();
     let output = output.expect("the check");
@@ -392,7 +392,7 @@ fn check_exit_status_reflects_tolerance() {
     let dir = up.dir.to_str().expect("a UTF-8 path").to_owned();
     let started = Instant::now();
     let wait_for = |nodes, code, text: &str| {
-        // A busy machine may be late once.
+        // Retry, since a busy machine may delay a heartbeat.
         while check(nodes, &["--data", &dir]) != (Some(code), format!("{text}\n")) {
             assert!(started.elapsed() < Duration::from_secs(120), "{:?}", check(nodes, &["--data", &dir]));
         }
@@ -407,7 +407,7 @@ fn check_exit_status_reflects_tolerance() {
         .expect("written");
     let (code, output_text) = check("0", &["--config", fast_config.to_str().expect("a UTF-8 path")]);
     assert_eq!(code, Some(1));
-    // Of a majority, or of any: a busy machine may find both limits passed.
+    // The message may name either no majority or no replica at all, depending on which timeout expires on a busy machine.
     assert!(output_text.starts_with("FAILED: no "), "{output_text}");
 }
 
@@ -480,7 +480,7 @@ fn users_own_their_buckets() {
             let alice = client(gateway, "alice", &secret);
             alice.get_compare("key", &Pattern::new(1, 10)).await.expect("still her bucket");
         }
-        // Root's is kept, also when nobody reads what is printed.
+        // Root's new secret is saved even if standard output is closed.
         let (reader, writer) = std::io::pipe().expect("a pipe");
         drop(reader);
         let unread = Command::new(program())

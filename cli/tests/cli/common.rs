@@ -1,4 +1,4 @@
-//! Real clusters for tests: the binary that was just built, in a temporary folder, stopped when the test ends however it ends.
+//! Test helpers that run real clusters from the built binary in a temporary directory, and stop them even if the test fails.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -12,7 +12,7 @@ use tenfour_daemon::config::{self, Credentials};
 
 /// How long a cluster may take to start or to stop.
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// One cluster at a time: a cluster is 18 processes, and test machines are small.
+/// Allows only one cluster at a time: a cluster has 18 processes, and test machines are small.
 static CLUSTER_LOCK: Mutex<()> = Mutex::new(());
 
 /// The binary under test.
@@ -24,14 +24,14 @@ pub fn program() -> &'static str {
 pub struct TestCluster {
     pub dir: PathBuf,
     pub credentials: Credentials,
-    /// S3 endpoints, one a gateway.
+    /// One S3 endpoint per gateway.
     pub endpoints: Vec<String>,
     child: Child,
-    /// Kept open: the cluster goes on writing.
+    /// Kept open, because the cluster keeps writing to it.
     _stdout: BufReader<ChildStdout>,
 }
 
-/// Keeps other clusters of this test binary waiting, and holds the folder.
+/// A temporary directory. While it exists, other tests in this binary cannot start a cluster.
 pub struct TestDirectory {
     _guard: MutexGuard<'static, ()>,
     dir: TempDir,
@@ -48,13 +48,13 @@ impl TestDirectory {
 }
 
 impl TestCluster {
-    /// Starts a cluster in `place`; the same place again is the same cluster.
+    /// Starts a cluster in the test directory, or restarts the one that is already there.
     pub fn start(test_dir: &TestDirectory, gateways: u16, extra_args: &[&str]) -> Self {
         Self::try_start(test_dir, gateways, extra_args, &[])
             .unwrap_or_else(|text| panic!("the cluster did not start: {text}"))
     }
 
-    /// Starts it with variables in its environment, which its processes inherit.
+    /// Starts a cluster with extra environment variables, which its processes inherit.
     pub fn try_start(
         test_dir: &TestDirectory,
         gateways: u16,
@@ -93,7 +93,7 @@ impl TestCluster {
             .expect("a client")
     }
 
-    /// Stops it in order.
+    /// Shuts the cluster down gracefully.
     pub fn stop(mut self) {
         self.shut_down();
     }
@@ -108,7 +108,7 @@ impl TestCluster {
         numbers.iter().flat_map(|number| self.pids_of(&format!("node-{number:02}"))).collect()
     }
 
-    /// The process id of a process of this cluster, by the name of its folder; none while it does not run.
+    /// Returns the pid of the process with this directory name; empty if it is not running.
     pub fn pids_of(&self, name: &str) -> Vec<u32> {
         let dir = self.dir.join(name);
         let role = name.split('-').next().unwrap_or_default();
@@ -116,7 +116,7 @@ impl TestCluster {
         processes.filter(|(_, config)| config.starts_with(&dir)).map(|(pid, _)| pid).collect()
     }
 
-    /// Processes of this cluster by role, with the file that each was configured by.
+    /// Returns the pid and configuration file of each process with this role.
     fn processes(&self, role: &str) -> Vec<(u32, PathBuf)> {
         let mut found = Vec::new();
         for entry in std::fs::read_dir("/proc").expect("/proc").flatten() {
@@ -134,7 +134,7 @@ impl TestCluster {
         found
     }
 
-    /// What a process has logged.
+    /// Returns a process's log.
     pub fn log(&self, process: &str) -> String {
         std::fs::read_to_string(self.dir.join("logs").join(format!("{process}.log"))).unwrap_or_default()
     }
@@ -168,7 +168,7 @@ impl Drop for TestCluster {
     }
 }
 
-/// Killed when the test ends, however it ends.
+/// A child process that is killed on drop.
 pub struct Process(pub Child);
 
 impl Drop for Process {
@@ -178,14 +178,14 @@ impl Drop for Process {
     }
 }
 
-/// Sends a signal, by the name that `kill` knows it by.
+/// Sends a signal, given as an argument of `kill` such as `-TERM`.
 pub fn signal(pids: &[u32], name: &str) {
     let pids = pids.iter().map(u32::to_string);
     let status = Command::new("kill").arg(name).args(pids).status().expect("kill");
     assert!(status.success());
 }
 
-/// Removes the folder of a process that runs, and may still create files in it.
+/// Removes the directory of a running process, which may still be creating files in it.
 pub fn wipe(dir: &Path) {
     let renamed = dir.with_extension("wiped");
     std::fs::rename(dir, &renamed).expect("moved away");
@@ -195,7 +195,7 @@ pub fn wipe(dir: &Path) {
     }
 }
 
-/// What `attempt` gives when it succeeds, which it may not while metadata elects a leader.
+/// Retries `attempt` until it succeeds; requests can fail during a metadata leader election.
 pub async fn eventually<T>(attempt: impl AsyncFn() -> Result<T, ClientError>) -> T {
     let started = Instant::now();
     loop {
@@ -206,7 +206,7 @@ pub async fn eventually<T>(attempt: impl AsyncFn() -> Result<T, ClientError>) ->
     }
 }
 
-/// The body that a web server answers, with the status before it.
+/// Sends an HTTP GET, and returns the raw response including the status line.
 pub fn http_get(address: &str, path: &str) -> String {
     let mut stream = TcpStream::connect(address).expect("it listens");
     write!(stream, "GET {path} HTTP/1.1\r\nHost: here\r\nConnection: close\r\n\r\n").expect("asked");
@@ -215,7 +215,7 @@ pub fn http_get(address: &str, path: &str) -> String {
     response
 }
 
-/// The first of so many free ports in a row.
+/// Returns the first of `count` consecutive free ports.
 pub fn free_ports(count: u16) -> u16 {
     (0..1000)
         .map(|_| rand::random_range(10_000..19_000u16))
@@ -223,7 +223,7 @@ pub fn free_ports(count: u16) -> u16 {
         .expect("free ports")
 }
 
-/// Runs `future` to its end, on a runtime of its own.
+/// Runs `future` to completion on a new runtime.
 pub fn block_on<T>(future: impl Future<Output = T>) -> T {
     tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)

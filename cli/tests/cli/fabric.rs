@@ -1,4 +1,4 @@
-//! The choice of transport, as an operator and a client see it.
+//! Tests how the transport is chosen, and how it is reported to operators and clients.
 
 use crate::common::{TestCluster, TestDirectory, block_on, program, python_tool};
 use std::process::Command;
@@ -13,7 +13,7 @@ fn transport_of(up: &TestCluster, key: &str) -> String {
 fn store(up: &TestCluster, key: &str) {
     let client = up.client(0, "moved");
     block_on(async {
-        // There after a restart.
+        // The bucket already exists after a restart.
         let _ = client.create_bucket().await;
         client.put(key, Pattern::new(4, 200_000)).await.expect("put");
         client.get_compare(key, &Pattern::new(4, 200_000)).await.expect("the same");
@@ -25,7 +25,7 @@ fn status(up: &TestCluster) -> serde_json::Value {
     serde_json::from_slice(&output.expect("status").stdout).expect("JSON")
 }
 
-/// `auto` is shared memory on one machine; the same cluster serves over TCP when that is named, and then never otherwise.
+/// `auto` selects shared memory on one machine. With `tcp`, the same cluster uses only TCP.
 #[test]
 fn transport_used_is_reported() {
     let temp_dir = TestDirectory::new();
@@ -66,7 +66,7 @@ fn unavailable_fabric_is_reported_before_startup() {
     );
 }
 
-/// Recorded in a network of its own, which only root can make.
+/// Captures traffic in a separate network namespace, which requires root.
 #[test]
 fn plaintext_is_absent_from_network_disks_logs_and_memory() {
     let Some(python) = python_tool("python") else { return };

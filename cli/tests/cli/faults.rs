@@ -1,4 +1,4 @@
-//! What a PUT leaves behind when its gateway dies, and what happened on the disks before it was acknowledged.
+//! Tests what a PUT leaves behind when its gateway crashes, and that shards are flushed before it is acknowledged.
 
 use crate::common::{TestCluster, TestDirectory, block_on, program};
 use std::io::{BufRead, BufReader};
@@ -12,7 +12,7 @@ use tenfour_gateway::failpoints;
 /// Two stripes, so that a crash can fall between them.
 const OBJECT_BYTES: u64 = 11 << 20;
 
-/// A gateway beside the cluster's own, with a point at which it dies.
+/// An extra gateway that crashes at a given failpoint.
 struct CrashingGateway {
     child: Child,
     endpoint: String,
@@ -49,7 +49,7 @@ impl CrashingGateway {
         Self { child, endpoint: format!("http://{}", config.listen), file }
     }
 
-    /// Waits until it has ended; whether it died by itself.
+    /// Waits for the gateway to exit. Returns `false` if it had to be killed.
     fn died(mut self) -> bool {
         let started = Instant::now();
         while started.elapsed() < Duration::from_secs(10) {
@@ -85,7 +85,7 @@ fn duplicate_gateway_name_is_reported() {
         let started = Instant::now();
         while !up.log("gateway-1").contains("another gateway runs under the same name") {
             assert!(started.elapsed() < Duration::from_secs(120), "{}", up.log("gateway-1"));
-            // Each may fail, by the other's doing.
+            // Either request may fail, because the two gateways conflict.
             let _ = client.create_bucket().await;
             let _ =
                 (client.put("key", Pattern::new(1, 10)).await, others.put("key", Pattern::new(2, 10)).await);
@@ -93,7 +93,7 @@ fn duplicate_gateway_name_is_reported() {
     });
 }
 
-/// Where the gateway dies, and what may be found afterwards.
+/// Returns each failpoint, with the object version expected after a crash there.
 fn crash_points() -> Vec<(String, ExpectedVersion)> {
     let before = failpoints::NAMES.iter().take_while(|name| **name != failpoints::COMMITTING);
     let mut crashes: Vec<(String, ExpectedVersion)> =
@@ -148,7 +148,7 @@ fn put_is_atomic_at_every_gateway_crash_point() {
                     size.map(|size| (key.clone(), size)).into_iter().collect()
                 };
                 let (replaced, kept) = (entries(Some(new.len())), entries(old.map(Pattern::len)));
-                // A commit that its gateway did not live to see may still be on its way between the read and the listing.
+                // The crashed gateway's commit may still take effect between the read and the listing.
                 let may_still_commit = found == ExpectedVersion::Either && !is_new;
                 assert!(
                     listed == if is_new { replaced.clone() } else { kept }
@@ -163,7 +163,7 @@ fn put_is_atomic_at_every_gateway_crash_point() {
     assert!(verify.status.success(), "{}", String::from_utf8_lossy(&verify.stderr));
 }
 
-/// Whether the new version is there, by one read; an error when what is there is neither.
+/// Reads the key once, and returns whether it has the new version. Fails if it has neither version.
 async fn read(client: &S3, key: &str, old: Option<&Pattern>, new: &Pattern) -> Result<bool, String> {
     let bytes = match client.get_bytes(key, None).await {
         Err(ClientError::Status { status, .. }) if old.is_none() && status == 404 => return Ok(false),
@@ -177,7 +177,7 @@ async fn read(client: &S3, key: &str, old: Option<&Pattern>, new: &Pattern) -> R
     }
 }
 
-/// Seen from outside, by the system calls: each of the 14 nodes has flushed between the request and the answer.
+/// Uses strace to check that each of the 14 nodes flushes between the request and the response.
 #[test]
 fn fourteen_flushes_precede_the_response() {
     if Command::new("strace").arg("-V").output().is_err() {
@@ -186,7 +186,7 @@ fn fourteen_flushes_precede_the_response() {
         return;
     }
     let test_dir = TestDirectory::new();
-    // Traced nodes are slow, and none may be taken for a straggler, whose shard goes elsewhere.
+    // Traced nodes are slow. Raise the timeouts, so that no shard is hedged to another node.
     let up = TestCluster::start(&test_dir, 1, &["--timeout-scale", "10"]);
     let client = up.client(0, "flushed");
     block_on(client.create_bucket()).expect("bucket");
@@ -233,7 +233,7 @@ fn wait_until_traced(pids: &[u32]) {
     std::thread::sleep(Duration::from_millis(300));
 }
 
-/// How many of the processes have a successful fdatasync that ended in that time; a line is `thread time fdatasync(fd) = 0`.
+/// Counts the processes with a successful fdatasync in the interval. Each log line is `thread time fdatasync(fd) = 0`.
 fn flushed_nodes(log: &str, pids: &[u32], started: f64, responded: f64) -> usize {
     let flushing: Vec<u32> = log
         .lines()

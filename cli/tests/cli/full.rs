@@ -1,4 +1,4 @@
-//! Disks of unequal size are filled to the brim: what was acknowledged survives the loss of two nodes, and everybody says so.
+//! Fills disks of unequal size completely. Acknowledged objects must survive the loss of two nodes, and all status outputs must agree.
 
 use crate::common::{Process, TestCluster, TestDirectory, block_on, http_get, program, signal};
 use std::fs::Permissions;
@@ -8,19 +8,19 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 use tenfour_client::{ClientError, Pattern, S3};
 
-/// Of several sizes: one stripe nearly full, one half full, and one that is shared.
+/// Sizes that give a nearly full stripe, a half-full one, and a shared one.
 const OBJECT_BYTES: [u64; 3] = [10 << 20, 5 << 20, 30_000];
-/// Clients that store at once.
+/// Number of concurrent clients.
 const CLIENTS: u64 = 3;
-/// More than fit, for each.
+/// Objects per client; more than fit.
 const OBJECTS_MAX: u64 = 400;
-/// Each has been refused so often when the disks are full to the brim.
+/// The disks count as full once each client has been rejected this many times.
 const REJECTIONS: usize = 3;
 /// Longer than a gateway remembers that a disk was full.
 const RETRY_DELAY: Duration = Duration::from_secs(6);
 const TIMEOUT: Duration = Duration::from_secs(90);
 
-/// Gives nodes 1 to 5 small disks, 12 to 14 large ones, and the others something between, before each starts.
+/// Launcher script that gives nodes 1 to 5 small disks, 12 to 14 large ones, and the others medium ones.
 const LAUNCHER: &str = r#"#!/bin/sh
 name=$1; shift
 case $name in
@@ -37,7 +37,7 @@ fn object(number: u64) -> (String, Pattern) {
     (format!("object-{number}"), Pattern::new(number, OBJECT_BYTES[(number / CLIENTS % 3) as usize]))
 }
 
-/// Stores objects until no more are taken; the numbers of those that were acknowledged.
+/// Stores objects until the cluster is full, and returns the numbers of the acknowledged ones.
 async fn fill(client: S3, first: u64) -> Vec<u64> {
     let (mut stored, mut rejected) = (Vec::new(), 0);
     for number in (0..OBJECTS_MAX).map(|round| first + round * CLIENTS) {
@@ -55,7 +55,7 @@ async fn fill(client: S3, first: u64) -> Vec<u64> {
                 }
                 tokio::time::sleep(RETRY_DELAY).await;
             }
-            // It was not acknowledged: a busy machine may be too slow for it.
+            // Not acknowledged: the request may time out on a busy machine.
             Err(ClientError::Status { status, text }) if status.as_u16() == 503 => println!("{key}: {text}"),
             Err(error) => panic!("{key}: {error}"),
         }
@@ -91,7 +91,7 @@ fn full_cluster_of_unequal_disks_survives_any_two_node_losses() {
     });
     let bytes: u64 = stored.iter().map(|number| object(*number).1.len()).sum();
     println!("{} objects of {} MiB in {:?}", stored.len(), bytes >> 20, started.elapsed());
-    // The small disks are full after 280 MiB, and the others take some more.
+    // The small disks are full after 280 MiB, and the others accept some more.
     assert!(bytes > 290 << 20, "{bytes}");
 
     let status: serde_json::Value = serde_json::from_str(&run_command(&up, &["--json"])).expect("JSON");
@@ -108,7 +108,7 @@ fn full_cluster_of_unequal_disks_survives_any_two_node_losses() {
         "free space on only three large disks is not usable capacity: {status:#}"
     );
 
-    // The large ones have the most to take along.
+    // The large nodes hold the most shards.
     for lost in [&[13][..], &[2], &[12, 14], &[6, 13]] {
         let pids = up.node_pids(lost);
         assert_eq!(pids.len(), lost.len());
@@ -126,7 +126,7 @@ fn full_cluster_of_unequal_disks_survives_any_two_node_losses() {
     assert_all_outputs_report_unreadable(&up, &[12, 13, 14]);
 }
 
-/// These nodes fall silent, and take more shards of some objects along than those can lose.
+/// Stops nodes that together hold more shards of some objects than can be lost, and checks that all outputs report it.
 fn assert_all_outputs_report_unreadable(up: &TestCluster, silent: &[u32]) {
     let mut exporter = Command::new(program());
     exporter.args(["exporter", "--listen", "127.0.0.1:0", "--data"]).arg(&up.dir).stdout(Stdio::piped());

@@ -1,5 +1,4 @@
-//! A cluster grows from 3 nodes to 15, gives one up and has one replaced, while clients write and read: every object stays what it was, and
-//! little more moves than has to. A metadata replica moves as well.
+//! Grows a cluster from 3 to 15 nodes, drains one and replaces one, under client load. All objects must stay intact, and little more than the minimum may move. Also moves a metadata replica.
 
 use crate::common::{Process, TestCluster, TestDirectory, block_on, eventually, free_ports, program, signal};
 use std::fs::File;
@@ -11,7 +10,7 @@ use tenfour_client::{Pattern, S3};
 use tenfour_daemon::config::{self, MetaFile, Plan};
 
 const OBJECTS: u64 = 200;
-/// What moves, to what has to.
+/// Maximum ratio of bytes moved to the theoretical minimum.
 const MOVED_RATIO_MAX: f64 = 1.3;
 const TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -38,7 +37,7 @@ fn status(up: &TestCluster) -> serde_json::Value {
     serde_json::from_str(&tenfour(up, &["status", "--json"]).expect("the status")).expect("JSON")
 }
 
-/// The status once everything is where it belongs.
+/// Waits until rebalancing and repair have finished, and returns the status.
 fn wait_until_settled(up: &TestCluster) -> serde_json::Value {
     let started = Instant::now();
     loop {
@@ -46,7 +45,7 @@ fn wait_until_settled(up: &TestCluster) -> serde_json::Value {
         let left = &status["rebalancing"];
         let is_settled = left["slots_moving"] == 0 && left["slots_waiting"] == 0;
         if is_settled && status["stripes_below_full_width"] == 0 {
-            // What a node tells was looked up before it is heard: only its second word from now on is sure to count everything.
+            // A heartbeat's counters are read before it arrives, so only each node's second heartbeat from now is sure to be complete.
             fresh_status(up);
             return fresh_status(up);
         }
@@ -55,7 +54,7 @@ fn wait_until_settled(up: &TestCluster) -> serde_json::Value {
     }
 }
 
-/// The status once every node has told anew how far it is.
+/// Waits for a new heartbeat from every node, and returns the status.
 fn fresh_status(up: &TestCluster) -> serde_json::Value {
     let started = Instant::now();
     loop {
@@ -70,12 +69,12 @@ fn fresh_status(up: &TestCluster) -> serde_json::Value {
     }
 }
 
-/// Bytes that nodes have stored to bring shards home.
+/// Returns the bytes that nodes have written to move shards to their homes.
 fn moved_bytes(status: &serde_json::Value) -> f64 {
     status["repair"]["bytes_rebuilt"].as_f64().expect("a number")
 }
 
-/// Writes, overwrites and reads a few keys until it is told to stop; how many requests were answered.
+/// Overwrites and reads a few keys until `stop` is set, counting the rounds in `done`.
 async fn load(client: &S3, stop: &AtomicBool, done: &AtomicU64) {
     let mut round = 0;
     while !stop.load(Ordering::Relaxed) {
@@ -97,7 +96,7 @@ async fn compare(client: &S3) {
 #[test]
 fn three_nodes_become_fifteen_one_is_drained_and_one_replaced_under_load() {
     let temp_dir = TestDirectory::new();
-    // A backup keeps what is replaced after it, which would be moved too.
+    // A backup would pin overwritten data, which would then be moved too.
     let up = TestCluster::start(&temp_dir, 1, &["--nodes", "3", "--metadata-backup-every", "0"]);
     let client = up.client(0, "growth");
     block_on(async {
@@ -137,7 +136,7 @@ fn three_nodes_become_fifteen_one_is_drained_and_one_replaced_under_load() {
         let rejected = tenfour(&up, &["admin", "node", "drain", "3"]).expect_err("thirteen nodes");
         assert!(rejected.contains("survive the loss of"), "{rejected}");
 
-        // Without what the removed node had stored.
+        // Take a new baseline, without the removed node's counters.
         let before = moved_bytes(&status(&up));
         let started = Instant::now();
         admin(&up, &["replace", "3", "--wait"]);
@@ -165,7 +164,7 @@ fn remotely_removed_node_is_not_restarted() {
     let mut remove = Command::new(program());
     remove.args(["admin", "node", "remove", "4", "--config"]).arg(up.dir.join("gateway-1/config.toml"));
     assert!(remove.status().expect("it runs").success());
-    // Service managers leave it at that.
+    // Service managers do not restart a process with this exit status.
     let mut node = Command::new(program());
     let node = node.args(["node", "--config"]).arg(up.dir.join("node-04/config.toml")).output();
     let node = node.expect("it runs");
@@ -201,7 +200,7 @@ fn a_metadata_replica_moves_to_another_machine() {
     let config_file = temp_dir.path().join("meta-9.toml");
     config::write_private(&config_file, &file).expect("the new replica's file");
     let mut new = Command::new(program());
-    // Its log is on a disk that is full.
+    // Its log goes to a full disk.
     let [stdout, stderr] = [(); 2].map(|()| File::create("/dev/full").expect("open /dev/full"));
     new.arg("meta").arg("--config").arg(&config_file).stdout(stdout).stderr(stderr);
     let _new = Process(new.spawn().expect("it starts"));
@@ -214,7 +213,7 @@ fn a_metadata_replica_moves_to_another_machine() {
     };
     assert!(moved_bytes.contains("has replaced 1 as a voter"), "{moved_bytes}");
 
-    // The old one is out: the cluster goes on without it, and without one more.
+    // The old replica has left, so the cluster survives losing it and one more.
     signal(&up.pids_of("meta-1"), "-STOP");
     let started = Instant::now();
     loop {
@@ -234,7 +233,7 @@ fn a_metadata_replica_moves_to_another_machine() {
     signal(&[up.pids_of("meta-1"), up.pids_of("meta-2")].concat(), "-CONT");
 }
 
-/// Ends the load however the test ends.
+/// Stops the load on drop, even if the test fails.
 struct StopOnDrop<'a>(&'a AtomicBool);
 
 impl Drop for StopOnDrop<'_> {
@@ -243,7 +242,7 @@ impl Drop for StopOnDrop<'_> {
     }
 }
 
-/// The shards' bytes of an object of so many.
+/// Returns the total size of the shards of an object of `object` bytes.
 fn shards_bytes(object: u64) -> f64 {
     let stripe = |bytes: u64| tenfour_types::shard_bytes(bytes as usize) * 14;
     let full: u64 = 10 << 20;

@@ -1,4 +1,4 @@
-//! A node's folder is lost, or its disk changes what it holds: the shards are rebuilt without anybody's doing, and they are real.
+//! Tests that shards are rebuilt automatically and correctly after a node's directory is lost or its data is corrupted.
 
 mod health;
 
@@ -20,11 +20,11 @@ use tenfour_report::units::ByteSize;
 use tenfour_types::level::VERIFY_AT_READER;
 use tenfour_types::{Level, NodeId};
 
-/// One wiped node of 14 is back to full width within this.
+/// Time allowed for a 14-node cluster to return to full width after one node is wiped.
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(90);
 const OBJECTS: u64 = 24;
 
-/// From an empty object to one of several stripes.
+/// Objects from empty to several stripes in size.
 fn objects() -> Vec<(String, Pattern)> {
     (0..OBJECTS)
         .map(|number| {
@@ -81,7 +81,7 @@ fn wiped_node_is_repaired_and_four_more_can_fail() {
         status["stripes_below_full_width"].as_u64() > Some(0) && status["worst_stripe_survives"] == 3
             || status["repair"]["shards_rebuilt"].as_u64() > Some(0)
     });
-    // What was rebuilt is told with the next heartbeat.
+    // Rebuilt shards are reported with the next heartbeat.
     let after = wait_until(&up, "healed", |status| {
         is_full(status) && status["repair"]["shards_rebuilt"].as_u64() > Some(0)
     });
@@ -90,7 +90,7 @@ fn wiped_node_is_repaired_and_four_more_can_fail() {
     let verify = verify.expect("verify");
     assert!(verify.status.success(), "{}", String::from_utf8_lossy(&verify.stderr));
 
-    // Without what was rebuilt, ten shards of a stripe would not be left.
+    // With four more nodes stopped, reads need the rebuilt shards to reach ten.
     let stopped: Vec<u32> = up.node_pids(&[1, 2, 3, 4]);
     assert_eq!(stopped.len(), 4);
     signal(&stopped, "-STOP");
@@ -252,7 +252,7 @@ fn node_is_up_while_slow_disk_is_still_opening() {
     signal(&[node.0.id()], "-TERM");
     assert!(node.0.wait().expect("it ends").success());
 
-    // Whoever opens the segment of the second disk is held for half an hour.
+    // Delay any open of the second disk's segment by half an hour.
     let mut held = Command::new("strace");
     held.args(["-f", "-q", "-o", "/dev/null", "-P"]).arg(slow.join("tenfour/segment-00000000"));
     held.args(["-e", "trace=open,openat", "-e", "inject=open,openat:delay_enter=1800000000", program()]);
@@ -272,7 +272,7 @@ fn node_is_up_while_slow_disk_is_still_opening() {
     signal(&traced, "-KILL");
 }
 
-/// What a process has logged, once that says `what`.
+/// Waits until the log contains `what`, and returns the log.
 fn wait_for(log: &Path, what: &str) -> String {
     let started = Instant::now();
     loop {
@@ -307,7 +307,7 @@ fn wiped_replica_rejoins_and_another_can_fail() {
         groups.iter().all(|group| group["voters"] == "3 of 3")
     };
     wait_until(&up, "three voters", all_vote);
-    // One that never lost anything hangs: without the new one there is no majority.
+    // Stop an intact replica, so that a majority requires the new one.
     let hung = up.pids_of("meta-3");
     signal(&hung, "-STOP");
     block_on(async {
@@ -318,7 +318,7 @@ fn wiped_replica_rejoins_and_another_can_fail() {
     signal(&hung, "-CONT");
 }
 
-/// Flips a bit in every third block of a target's records, as a bad disk would, and says how many.
+/// Simulates bit rot by flipping a bit in every third block of a target's records. Returns the number of flips.
 fn corrupt(dir: &Path) -> usize {
     let mut flipped = 0;
     for entry in std::fs::read_dir(dir).expect("the target").flatten() {
@@ -337,7 +337,7 @@ fn corrupt(dir: &Path) -> usize {
     flipped
 }
 
-/// Nodes verify what a gateway fetches, or leave that to it, by the level of their cluster.
+/// Depending on the cluster's level, either the node or the gateway verifies fetched data.
 #[test]
 fn bit_rot_is_repaired_on_read_at_old_and_new_levels() {
     for level in [VERIFY_AT_READER.0 - 1, Level::NEWEST.0] {
@@ -392,7 +392,7 @@ fn scrub_finds_and_repairs_bit_rot_on_four_nodes() {
     let verified = admin("verify");
     let stripes: u64 =
         verified.split_whitespace().next().and_then(|word| word.parse().ok()).expect("a number");
-    // More than the scrubs found may be mended: repair of one node reads on others, and finds what is damaged there.
+    // More shards may be repaired than the scrub found, because repair reads from other nodes and detects damage there too.
     let repaired = rebuilt(&status) - before;
     assert!(
         (21..=4 * stripes).contains(&repaired),

@@ -1,6 +1,6 @@
-//! Hosts by name: processes that start before anybody knows the names, and hosts that move.
+//! Tests host names: processes that start before the names resolve, and hosts that change address.
 //!
-//! Each process has a file of the test's own in the place of `/etc/hosts`, and asks nobody else for names. Only root can do that.
+//! Each process gets the test's own file mounted over `/etc/hosts`, and uses no other resolver. This requires root.
 
 use crate::common::{Process, TestDirectory, block_on, eventually, free_ports, program, signal};
 use std::fs::File;
@@ -11,9 +11,9 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 use tenfour_client::{Pattern, S3};
 
-/// However slow the machine is.
+/// Long enough for a slow machine.
 const TIMEOUT: Duration = Duration::from_secs(120);
-/// Puts the files in their places, and becomes the program.
+/// Shell script that bind-mounts the two files, and then executes the program.
 const NAMESPACE_SCRIPT: &str =
     "mount --bind \"$0\" /etc/hosts && mount --bind \"$1\" /etc/nsswitch.conf && shift && exec \"$@\"";
 
@@ -29,11 +29,11 @@ impl HostFiles {
     }
 
     fn write(&self, name: &str, text: &str) {
-        // Into the same file: it is mounted.
+        // Overwrite in place, because the file is bind-mounted.
         std::fs::write(self.path(name), text).expect("a file");
     }
 
-    /// From now on these are where they are.
+    /// Replaces the entries of the hosts file.
     fn write_hosts(&self, others: &str) {
         self.write("hosts", &format!("127.0.0.1 localhost\n{others}"));
     }
@@ -46,7 +46,7 @@ impl HostFiles {
         command
     }
 
-    /// Starts the process whose file this is.
+    /// Starts the process with this role.
     fn start(&self, role: &str) -> Process {
         let log = File::create(self.path(&format!("{role}.log"))).expect("its log");
         let config = self.path(role).display().to_string();
@@ -73,7 +73,7 @@ impl HostFiles {
         }
     }
 
-    /// What the gateway says of itself.
+    /// Returns the gateway's response to `/-/ready`.
     fn readiness(&self) -> String {
         let probe = || {
             let mut stream = TcpStream::connect(("127.0.0.1", self.ports + 2))?;
@@ -85,7 +85,7 @@ impl HostFiles {
     }
 }
 
-/// Ends it in order.
+/// Stops a process gracefully.
 fn stop(mut process: Process) {
     signal(&[process.0.id()], "-TERM");
     assert!(process.0.wait().expect("it ends").success());

@@ -1,5 +1,4 @@
-//! A cluster on hosts with files of their own, of which all metadata replicas are lost for good, one after the other: machines with other addresses take
-//! their places by one command each, and nobody's file is edited.
+//! Permanently loses all metadata replicas, one after another, in a cluster whose hosts each have their own files. Each is replaced by a machine with a new address using one command, and no file is edited.
 
 use crate::common::{Process, TestDirectory, block_on, eventually, program, signal};
 use std::collections::BTreeSet;
@@ -12,10 +11,10 @@ use tenfour_daemon::config::{read_cluster_section, read_table};
 use tenfour_daemon::connect::connect;
 use tenfour_types::MetaGroupId;
 
-/// However slow the machine is.
+/// Long enough for a slow machine.
 const TIMEOUT: Duration = Duration::from_secs(180);
 
-/// `ETC` is the folder of a host's own files.
+/// `ETC` stands for each host's configuration directory.
 const FILE: &str = r#"
 [cluster]
 id = "000000000000000000000000000000a7"
@@ -81,7 +80,7 @@ impl Hosts {
         wait_until(|| fs::read_to_string(&log).is_ok_and(|text| text.contains("tenfour: ready")), &log);
     }
 
-    /// Brings a machine in at the next address.
+    /// Runs `tenfour join` for a new host at address `127.78.0.{number}`.
     fn join(&self, host: &str, number: u32, via: &str, token: &str, extra_args: &[&str]) -> Output {
         let (into, address) = (self.etc(host).display().to_string(), format!("127.78.0.{number}"));
         let mut command = Command::new(program());
@@ -89,7 +88,7 @@ impl Hosts {
         command.env("TENFOUR_TOKEN", token).output().expect("it runs")
     }
 
-    /// Waits until these replicas vote, as a command says that has the file of the host that was there from the beginning.
+    /// Waits until exactly these replicas are voters, as seen with the original configuration of the host `store`.
     fn wait_for_voters(&self, voters: &[u64]) {
         let file = self.etc("store").join("cluster.toml");
         let condition = || {
@@ -105,7 +104,7 @@ impl Hosts {
         wait_until(|| condition() == Some(true), &self.etc("store").join("node.log"));
     }
 
-    /// Waits until the host of node and gateway has noted exactly these addresses.
+    /// Waits until the host `store` has saved exactly these replica addresses.
     fn wait_for_cached_replicas(&self, last: &[u32]) {
         let cache_file = self.etc("store").join("metadata-replicas");
         let expected: BTreeSet<String> = last.iter().map(|last| format!("127.78.0.{last}:9101")).collect();
@@ -154,7 +153,7 @@ fn all_replicas_are_replaced_without_editing_files() {
         eventually(async || client.put("object", object).await).await;
     });
 
-    // Who has no token that counts is given nothing.
+    // A host without a valid token receives nothing.
     let revoked = admin(&["token", "create"], &hosts.file("meta-1"));
     admin(&["token", "revoke", &revoked], &hosts.file("meta-2"));
     let rejected = hosts.join("new-node", 5, "127.78.0.3", &revoked, &[]);
@@ -178,7 +177,7 @@ fn all_replicas_are_replaced_without_editing_files() {
     hosts.wait_until_ready("new-node", "node");
     admin(&["node", "add", "5"], &hosts.file("new-node"));
 
-    // Each new replica has an id of its own, and needs no further command.
+    // Each new replica gets a new id, and needs no further command.
     let mut replicas = Vec::new();
     let losses = [
         (first, "meta-1", "127.78.0.2", [2, 3, 6]),
@@ -197,7 +196,7 @@ fn all_replicas_are_replaced_without_editing_files() {
     let table = read_table(Path::new(&hosts.file("store"))).expect("its file");
     assert_eq!(table["host"].as_array().map(Vec::len), Some(2), "the file is unchanged");
 
-    // Nobody is left at the addresses of that file.
+    // No replica is left at the addresses in that file.
     for (process, role) in [(&mut gateway, "gateway"), (&mut node, "node")] {
         signal(&[process.0.id()], "-TERM");
         assert!(process.0.wait().expect("it ends").success(), "{role}");

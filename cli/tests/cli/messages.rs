@@ -1,4 +1,4 @@
-//! What the program says, and how it ends, where no cluster is needed for it.
+//! Tests error messages and exit statuses that need no cluster.
 
 use crate::common::program;
 use std::fs::File;
@@ -9,7 +9,7 @@ use std::process::{Command, Stdio};
 
 const CLUSTER: &str = "[cluster]\nid = '00000000000000000000000000000001'\nmetadata = ['127.0.0.1:1']\n";
 
-/// Runs it to its end, which has to be an error, and returns what it said.
+/// Runs a command that must fail, and returns its standard error.
 fn run_expecting_failure(arguments: &[&str]) -> String {
     let output = Command::new(program()).args(arguments).stdin(Stdio::null()).output().expect("it runs");
     assert!(!output.status.success(), "{arguments:?}");
@@ -23,7 +23,7 @@ fn io_errors_name_the_path() {
     let (key, file) = (path("cluster.key"), path("a-file"));
     std::fs::write(&key, "5e".repeat(32)).expect("the key");
     std::fs::write(&file, "").expect("a file");
-    // Also for root, who is denied nothing: no folder is below a file.
+    // A path below a regular file fails even for root, who bypasses permissions.
     let below = format!("{file}/below");
     let configured = |name: &str, options: &str, key: &str| {
         let config = path(name);
@@ -66,7 +66,7 @@ fn invalid_address_error_names_its_option() {
     assert!(stderr.contains("--s3") && stderr.contains("expected a host and port"), "{stderr}");
 }
 
-/// What it says when nothing is there, with its log where the journal is believed to be.
+/// Runs a failing command with standard error redirected to `log` and `JOURNAL_STREAM` set to `journal`. Returns the log.
 fn stderr_with_journal(log: &Path, journal: &str) -> String {
     let stderr = File::create(log).expect("the log");
     let mut command = Command::new(program());
@@ -82,7 +82,7 @@ fn only_journal_output_has_priority_prefix() {
     let stat = File::create(&log).and_then(|log| log.metadata()).expect("the log");
     let stderr = stderr_with_journal(&log, &format!("{}:{}", stat.dev(), stat.ino()));
     assert!(stderr.starts_with("<3>tenfour: failed to read /no/such/file"), "{stderr}");
-    // A child inherits the variable, and its standard error is elsewhere.
+    // As for a child process that inherits the variable but has another standard error.
     let stderr = stderr_with_journal(&log, &format!("{}:{}", stat.dev(), stat.ino() + 1));
     assert!(stderr.starts_with("tenfour: failed to read /no/such/file"), "{stderr}");
 }
@@ -99,7 +99,7 @@ fn broken_pipe_gives_conventional_exit_status() {
     drop(command);
     let mut text = String::new();
     stderr.read_to_string(&mut text).expect("its errors");
-    // How far it is goes to standard error.
+    // Standard error may still contain progress output.
     let is_quiet = !text.contains("panicked") && !text.contains("Broken pipe");
     assert!(status.code() == Some(128 + libc::SIGPIPE) && is_quiet, "{status}: {text}");
 }

@@ -1,4 +1,4 @@
-//! What operators see of a cluster that runs: which disk is slow, metrics, traces, logs, and the file for whoever is to help.
+//! Tests observability of a running cluster: slow disk detection, metrics, traces, logs and the support bundle.
 
 use crate::common::{Process, TestCluster, TestDirectory, block_on, free_ports, http_get, program, signal};
 use serde_json::Value;
@@ -13,7 +13,7 @@ use tenfour_client::Pattern;
 use tenfour_daemon::config::{self, GatewayFile, TracingSection};
 use tenfour_daemon::log::LogFormat;
 
-/// However slow the machine is.
+/// Long enough for a slow machine.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
@@ -32,7 +32,7 @@ fn tenfour(up: &TestCluster, arguments: &[&str]) -> Output {
     output
 }
 
-/// From outside, by holding up each flush of a node's disk.
+/// Slows a node's disk by injecting a delay into each flush with strace.
 #[test]
 fn slow_disk_is_reported_within_a_minute() {
     if Command::new("strace").arg("-V").output().is_err() {
@@ -84,7 +84,7 @@ fn slow_disk_is_reported_within_a_minute() {
     signal(&[strace.0.id()], "-INT");
 }
 
-/// Takes what is posted there; sends on each body.
+/// Starts a mock trace collector. Returns its URL, and a channel with the body of each POST.
 fn collector() -> (String, mpsc::Receiver<String>) {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
     let url = format!("http://{}", listener.local_addr().expect("its address"));
@@ -115,7 +115,7 @@ fn collector() -> (String, mpsc::Receiver<String>) {
     (url, bodies)
 }
 
-/// The metrics that dashboards and alerts ask for.
+/// Returns the metrics that the dashboards and alerts query.
 fn referenced_metrics() -> BTreeSet<String> {
     let deploy = Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy");
     let dashboards =
@@ -171,7 +171,7 @@ fn dashboard_metrics_are_exported_and_put_trace_names_disks() {
         assert!(client.get_bytes("none", None).await.is_err());
     });
 
-    // 14 shards of one PUT, each with its disk.
+    // One PUT stores 14 shards, and each span names its disk.
     let mut disks = BTreeSet::new();
     while disks.len() < 14 {
         let output: Value =
@@ -191,7 +191,7 @@ fn dashboard_metrics_are_exported_and_put_trace_names_disks() {
     let mut output = BufReader::new(exporter.0.stdout.take().expect("piped")).lines();
     let output = output.next().expect("a line").expect("text");
     let exporter_at = output.split('/').nth(2).expect("an address").to_owned();
-    // Only where a target of events is set.
+    // This metric exists only if an event target is configured.
     let mut missing = referenced_metrics();
     assert!(missing.remove("tenfour_event_target_failing"));
     wait_until("all metrics are there", || {
@@ -210,7 +210,7 @@ fn dashboard_metrics_are_exported_and_put_trace_names_disks() {
     );
     assert!(page.contains("bucket=\"traced\"") && page.ends_with("# EOF\n"), "{page}");
 
-    // Its log is JSON, and tells more as soon as its file says so.
+    // The log is JSON, and the log level is reloaded on SIGHUP.
     let lines = || {
         let text = std::fs::read_to_string(&log).expect("its log");
         text.lines().map(|line| serde_json::from_str::<Value>(line).expect("JSON")).collect::<Vec<_>>()
@@ -225,7 +225,7 @@ fn dashboard_metrics_are_exported_and_put_trace_names_disks() {
         debugs()
     });
 
-    // One file for whoever is to help.
+    // The support bundle.
     let archive = temp_dir.path().join("support.tar.gz");
     let output = tenfour(&up, &["support", "--output", archive.to_str().expect("text")]);
     let contents = String::from_utf8(output.stderr).expect("text");

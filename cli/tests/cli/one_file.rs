@@ -1,4 +1,4 @@
-//! A cluster of three hosts from one file, by the manual's commands: each host has an address of its own, and the usual ports.
+//! Sets up a three-host cluster from one configuration file, using the manual's commands. Each host has its own address and the default ports.
 
 use crate::common::{Process, TestDirectory, block_on, eventually, program, signal};
 use std::fs::File;
@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use tenfour_client::{Pattern, S3};
 use tenfour_daemon::config::{self, Credentials};
 
-/// However slow the machine is.
+/// Long enough for a slow machine.
 const TIMEOUT: Duration = Duration::from_secs(120);
 const NO_HOST: &str = "does not survive the loss of a host";
 
@@ -43,7 +43,7 @@ fn three_hosts_run_from_one_config_file() {
     let made = run(&[&["config", "new", &shown][..], &hosts].concat());
     assert!(made.status.success(), "{made:?}");
 
-    // The three share this machine's folders.
+    // The three hosts share this machine, so give each its own address and directories.
     let file = dir.join("cluster.toml");
     let mut text = std::fs::read_to_string(&file).expect("the file");
     text = text.replace("/etc/tenfour", &shown);

@@ -1,4 +1,4 @@
-//! What operators and their load balancers meet at a cluster that runs: gateways that start, stop and fail to, and commands.
+//! Tests a running cluster as operators and load balancers see it: gateway startup, shutdown and startup failures, and admin commands.
 
 use crate::common::{Process, TestCluster, TestDirectory, block_on, free_ports, program, signal};
 use std::collections::BTreeMap;
@@ -18,12 +18,12 @@ use tenfour_ops::now_ms;
 use tenfour_report::units::Period;
 use tenfour_types::LeaseId;
 
-/// However slow the machine is.
+/// Long enough for a slow machine.
 const TIMEOUT: Duration = Duration::from_secs(60);
 const SSE: &str = "x-amz-server-side-encryption";
 const SSE_KEY: &str = "x-amz-server-side-encryption-aws-kms-key-id";
 
-/// A command with `--data`, and what it says.
+/// Runs a command with `--data`, and returns its output.
 fn tenfour(up: &TestCluster, arguments: &[&str]) -> Output {
     let mut command = Command::new(program());
     command.args(arguments).arg("--data").arg(&up.dir).stdin(Stdio::null());
@@ -34,7 +34,7 @@ fn output_text(output: &Output) -> String {
     [&output.stdout, &output.stderr].map(|text| String::from_utf8_lossy(text)).concat()
 }
 
-/// The leases that hold garbage collection back, and whose they are.
+/// Returns the leases that hold back garbage collection, with their gateways' names.
 fn leases(up: &TestCluster) -> BTreeMap<LeaseId, String> {
     block_on(async {
         let metadata = connect(&cluster_section_of(&up.dir).expect("its plan")).await.expect("metadata");
@@ -62,7 +62,7 @@ fn wait_until(what: &str, condition: impl Fn() -> bool) {
     }
 }
 
-/// One more gateway of the cluster, beside those of `up`, and the file that it has.
+/// Starts an extra gateway next to those of `up`, with its own configuration file.
 struct ExtraGateway<'a> {
     up: &'a TestCluster,
     test_dir: &'a TestDirectory,
@@ -82,7 +82,7 @@ impl ExtraGateway<'_> {
         (command.stderr(stderr).spawn().expect("it starts"), log)
     }
 
-    /// Starts one that cannot serve; what it says.
+    /// Starts a gateway that must fail, and returns its log.
     fn fail(&self, change: impl FnOnce(&mut GatewayFile)) -> String {
         let (mut child, log) = self.start(change);
         assert!(!child.wait().expect("it ends").success());
@@ -109,7 +109,7 @@ fn console_listens_as_configured_and_s3_is_independent() {
         "{status:#}"
     );
 
-    // Its file names the same console, whose port is taken.
+    // The extra gateway is configured with the same console port, which is in use.
     let another = ExtraGateway { up: &up, test_dir: &test_dir };
     let (child, log) = another.start(|file| file.listen = ([127, 0, 0, 1], ports + 1).into());
     let child = Process(child);
@@ -127,11 +127,11 @@ fn gateways_drain_gracefully_and_release_leases() {
     let names = || leases(&up).into_values().collect::<Vec<_>>();
     let (before, another) = (leases(&up), ExtraGateway { up: &up, test_dir: &test_dir });
 
-    // The one that runs is disturbed by none of its own name, and its port is taken.
+    // A gateway with the same name and port fails to bind, without disturbing the running one.
     let log = another.fail(|file| file.name = Some("gateway-1".to_owned()));
     assert!(log.contains("Another process is using the port"), "{log}");
     assert_eq!(leases(&up), before);
-    // This one finds out when it has its lease.
+    // This gateway fails only after it has taken its lease.
     let occupied = TcpListener::bind("127.0.0.1:0").expect("a port");
     let port = free_ports(1);
     let log = another.fail(|file| {
@@ -297,7 +297,7 @@ fn kms_commands_work_and_wrong_master_key_is_reported() {
         let text = format!("<ServerSideEncryptionConfiguration>{rule}</ServerSideEncryptionConfiguration>");
         shop.ask("PUT", None, &[("encryption", "")], &[], text).await.expect("a default");
     });
-    // What a gateway makes of the object that the key encrypts.
+    // Reads the encrypted object through a gateway, returning its content or the error.
     let read = |client: &S3| match block_on(client.get_bytes("june", None)) {
         Ok(bytes) => String::from_utf8_lossy(&bytes).into_owned(),
         Err(error) => error.to_string(),
@@ -317,7 +317,7 @@ fn kms_commands_work_and_wrong_master_key_is_reported() {
     );
     block_on(async {
         shop.enable_versioning().await.expect("versions");
-        // More than a page of a listing; a delete marker is no object.
+        // Store more than one listing page. A delete marker does not count as an object.
         let store = |_| shop.put("july", "x".to_owned());
         for _ in 0..20 {
             futures::future::try_join_all((0..51).map(store)).await.expect("stored");
@@ -375,7 +375,7 @@ fn kms_commands_work_and_wrong_master_key_is_reported() {
     assert!(read(&others).contains("does not have the master key"), "{}", read(&others));
     assert_eq!(block_on(others.get_bytes("plain", None)).expect("it needs no key").len(), 9);
 
-    // Another master key: both at hand, then the new one alone.
+    // Change the master key: first both keys are available, then only the new one.
     let both = format!("{secret}\n{}\n", "5e".repeat(32));
     std::fs::write(&other, both).expect("written");
     let other = other.to_str().expect("a path");

@@ -1,4 +1,4 @@
-//! Quotas of buckets and users: whatever clients do at once, a bucket holds no more than it may, and is filled up to that.
+//! Tests bucket and user quotas: under concurrent writes, a bucket fills up to its quota and never exceeds it.
 
 use crate::common::{TestCluster, TestDirectory, block_on, eventually, program, python_tool};
 use futures::future::join_all;
@@ -9,11 +9,11 @@ use tenfour_client::{ClientError, Pattern, S3};
 use tenfour_daemon::connect::{cluster_section_of, connect};
 use tenfour_metadata_client::api::index::Usage;
 
-/// However slow the machine is.
+/// Long enough for a slow machine.
 const TIMEOUT: Duration = Duration::from_secs(120);
 const MIB: u64 = 1 << 20;
 
-/// A command with `--data`, whether it succeeds, and what it says.
+/// Runs an admin command with `--data`. Returns whether it succeeded, and its output.
 fn admin(up: &TestCluster, arguments: &[&str]) -> (bool, String) {
     let output = Command::new(program()).arg("admin").args(arguments).arg("--data").arg(&up.dir).output();
     let output = output.expect("it runs");
@@ -34,7 +34,7 @@ fn used(up: &TestCluster, bucket: &str) -> Usage {
     Usage { objects: numbers[0], bytes: numbers[1] }
 }
 
-/// Whether an object was stored; everything but a quota is tried again.
+/// Returns whether the object was stored. Retries all errors except an exceeded quota.
 async fn put(client: &S3, key: &str, bytes: u64) -> bool {
     let started = Instant::now();
     loop {
@@ -68,7 +68,7 @@ fn many_clients_fill_a_bucket_to_its_quota_and_no_further() {
         let set = admin_ok(&up, &["quota", "set", "--bucket", "full", "--bytes", "4MiB"]);
         assert!(set.contains("0B of 4MiB"), "{set}");
 
-        // Twice as many as there is room for.
+        // Twice as many objects as fit.
         let bytes = 100_000;
         let capacity = 4 * MIB / bytes;
         let names: Vec<String> = (0..2 * capacity).map(|number| format!("object-{number:03}")).collect();
@@ -83,7 +83,7 @@ fn many_clients_fill_a_bucket_to_its_quota_and_no_further() {
         assert!(!put(&clients[0], "more", 1).await);
         assert!(put(&clients[0], "rest", rest).await, "an overwrite frees the old version's quota");
 
-        // What was deleted makes room at once, also for an object that needs all of it in one group.
+        // Deletes free quota immediately, even for an object that needs all of it in one metadata group.
         for name in names.iter().zip(&stored).filter(|(_, stored)| **stored).map(|(name, _)| name) {
             eventually(async || clients[0].delete(name).await).await;
         }
@@ -96,7 +96,7 @@ fn many_clients_fill_a_bucket_to_its_quota_and_no_further() {
         admin_ok(&up, &["quota", "remove", "--bucket", "full"]);
         assert!(put(&clients[0], "too many", 0).await);
 
-        // Of a user, over all its buckets.
+        // A user's quota covers all of its buckets.
         let limits = ["quota", "set", "--user", "ann-key-1234", "--buckets", "2", "--bytes", "1MiB"];
         admin_ok(&up, &limits);
         let [first, second, third] = ["ann-1", "ann-2", "ann-3"].map(user_client);
@@ -115,7 +115,7 @@ fn many_clients_fill_a_bucket_to_its_quota_and_no_further() {
     });
 }
 
-/// The sizes of what `released/store.py` finds in the store of release d270f17.
+/// Returns the usage of the objects that `released/store.py` expects in the store of release d270f17.
 fn released() -> Usage {
     let sizes = [0, 1, 4096, 65536, 65537, MIB, 11 * MIB, 0, 333, 17, 3, 10 * MIB + 777];
     let many = (0..150).map(|number| 97 * number % 5000);
@@ -133,7 +133,7 @@ fn first_release_data_is_counted() {
     unpack.args(["-m", "tarfile", "--extract"]).arg(store).arg(temp_dir.path().join("data"));
     assert!(unpack.status().expect("python").success());
     let up = TestCluster::start(&temp_dir, 1, &[]);
-    // It may have been raised already, where a start takes long.
+    // After a slow start, the level may have been raised already.
     let (succeeded, reason) = admin(&up, &["usage"]);
     assert!(succeeded || reason.contains("this requires level 3"), "{reason}");
     let started = Instant::now();

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::process::Command;
 
 fn passes(mut command: Command) {
-    // One cluster at a time.
+    // Allow only one cluster at a time.
     let _temp_dir = TestDirectory::new();
     succeeds(command.env("TENFOUR", program()));
 }
@@ -86,7 +86,7 @@ fn assert_options_kept(path: &str, released: &toml::Value, current: Option<&toml
     }
 }
 
-/// `resolved.toml` has what `tenfour config show` of be64bb09 printed for processes of each file: ids, addresses and disks must not change.
+/// `resolved.toml` holds the output of be64bb09's `tenfour config show` for the processes of each file. Ids, addresses and disks must not change.
 #[test]
 fn cluster_files_of_be64bb09_configure_the_same_processes() {
     let resolved = std::fs::read_to_string(released("be64bb09/resolved.toml")).expect("the expected options");

@@ -1,4 +1,4 @@
-//! The metadata of a whole cluster is lost, and comes back from a backup on its nodes' disks, or from the replica that is left.
+//! Tests restoring a cluster's lost metadata, from a backup on the nodes' disks or from the last surviving replica.
 
 mod recovery;
 
@@ -13,7 +13,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 use tenfour_client::S3;
 
-/// A body that its key tells.
+/// Returns a body derived from `key`.
 fn body(key: usize) -> Bytes {
     (0..key * 50_021 + 1).map(|at| (at * 31 + key * 7) as u8).collect()
 }
@@ -26,7 +26,7 @@ fn output_text(output: &Output) -> String {
     [&output.stdout[..], &output.stderr[..]].map(String::from_utf8_lossy).concat()
 }
 
-/// The ids of two versions of `k` and of the marker on top, in a new bucket.
+/// Creates a versioned bucket with two versions of `k` and a delete marker, and returns their ids.
 async fn versions_of_a_deleted_object(bucket: &S3) -> Vec<String> {
     let enabled = "<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>".to_owned();
     bucket.create_bucket().await.expect("a bucket");
@@ -63,7 +63,7 @@ fn metadata_is_restored_from_disks_after_total_loss() {
     let backup = admin(&dir, &["backup-metadata"]);
     assert!(backup.status.success(), "{}", output_text(&backup));
     block_on(async { up.client(0, "kept").put("new", body(3)).await.expect("stored") });
-    // A node that the backup does not know, and that has met the metadata which is lost; and the notes that say that the cluster was founded.
+    // Add a node that the backup does not know but that has contacted the current metadata, and wait for the bootstrap markers.
     let added = admin(&dir, &["node", "add", "--count", "1", "--hold"]);
     assert!(added.status.success(), "{}", output_text(&added));
     let started = Instant::now();
@@ -79,19 +79,19 @@ fn metadata_is_restored_from_disks_after_total_loss() {
         "{}",
         output_text(&rejected)
     );
-    // All of it at once, under the eyes of the supervisor, which starts the replicas again.
+    // Destroy all replicas at once while the supervisor is running; it restarts them.
     let replicas = up.pids("meta");
     signal(&replicas, "-STOP");
     for replica in 1..=3 {
         fs::remove_dir_all(dir.join(format!("meta-{replica}/data"))).expect("removed");
     }
     signal(&replicas, "-KILL");
-    // An empty cluster in its place would soon say that there is no such bucket.
+    // A newly bootstrapped, empty cluster would soon respond with NoSuchBucket.
     let read = async { up.client(0, "kept").get_bytes("old/1", None).await };
     let response = block_on(async { tokio::time::timeout(Duration::from_secs(15), read).await });
     assert!(!matches!(response, Ok(Ok(_))) && !format!("{response:?}").contains("NoSuch"), "{response:?}");
     up.stop();
-    // Started again, it does not found one either: the new service would number its backups as the lost one did.
+    // A restart must not bootstrap either: the new service would reuse the lost one's backup numbers.
     let Err(rejected) = TestCluster::try_start(&test_dir, 1, &[], &[]) else {
         panic!("an empty cluster was bootstrapped over nodes with data")
     };
@@ -109,7 +109,7 @@ fn metadata_is_restored_from_disks_after_total_loss() {
     for replica in 2..=3 {
         fs::remove_dir_all(dir.join(format!("meta-{replica}"))).expect("removed");
     }
-    // What the superuser restored would be closed to the user whose cluster it is.
+    // Files restored by root would be inaccessible to the user who owns the cluster.
     if geteuid().is_root() {
         let plan = dir.join("cluster.toml");
         chown(&plan, Some(65_534), None).expect("given away");
@@ -121,11 +121,11 @@ fn metadata_is_restored_from_disks_after_total_loss() {
         );
         chown(&plan, Some(0), None).expect("taken back");
     }
-    // Any ten of fourteen disks will do.
+    // Any ten of the fourteen disks are enough.
     for node in ["node-03", "node-14"] {
         fs::rename(dir.join(node).join("target"), dir.join(node).join("away")).expect("moved");
     }
-    // The master key is lost as well; a copy of it is not.
+    // The master key is lost too, but a copy exists.
     let (master, copy) = (dir.join("master.key"), dir.join("copy-of-master.key"));
     fs::rename(&master, &copy).expect("moved");
     let restored = admin(&dir, &["restore-metadata", "--replace"]);
@@ -191,7 +191,7 @@ fn metadata_is_restored_from_disks_after_total_loss() {
     let again = admin(&dir, &["backup-metadata"]);
     assert!(again.status.success(), "{}", output_text(&again));
     up.stop();
-    // As if the restoration had left its replicas beside their places, and the cluster had gone on without them.
+    // Simulate an earlier restore that left its staged replicas behind while the cluster kept running.
     for meta in &metas {
         fs::remove_dir_all(meta.join("data")).expect("removed");
         fs::rename(meta.join("built"), meta.join("data.restoring")).expect("moved");
@@ -227,7 +227,7 @@ fn used_nodes_reject_reinitialised_metadata_and_emptied_ones_bootstrap() {
         }
     };
 
-    // Somebody has another one founded in its place, while the nodes run.
+    // Force a new bootstrap while the nodes are running.
     let replicas = up.pids("meta");
     signal(&replicas, "-STOP");
     remove_metadata();
@@ -240,7 +240,7 @@ fn used_nodes_reject_reinitialised_metadata_and_emptied_ones_bootstrap() {
     wait_until("it is noted again", &has_markers);
     up.stop();
 
-    // Somebody empties all folders, to begin afresh.
+    // Empty all directories, to start from scratch.
     remove_metadata();
     for node in 1..=14 {
         fs::remove_dir_all(dir.join(format!("node-{node:02}"))).expect("removed");
@@ -250,7 +250,7 @@ fn used_nodes_reject_reinitialised_metadata_and_emptied_ones_bootstrap() {
     up.stop();
 }
 
-/// Three hosts with addresses of their own, which keep metadata and shards, and a gateway on the third.
+/// Three hosts with their own addresses, each with a replica and a node, and a gateway on the third.
 struct Hosts {
     test_dir: TestDirectory,
 }
@@ -296,7 +296,7 @@ impl Hosts {
         fs::read_to_string(self.test_dir.path().join(format!("{role}-{host}.log"))).unwrap_or_default()
     }
 
-    /// Starts a process, which need not become ready.
+    /// Starts a process without waiting for it to be ready.
     fn start(&self, role: &str, host: u32, timeout_scale: &str) -> Process {
         self.spawn(self.command(&[role]), role, host, timeout_scale)
     }
@@ -324,7 +324,7 @@ impl Hosts {
         processes
     }
 
-    /// Whether it succeeded, and what it said.
+    /// Runs an admin command. Returns whether it succeeded, and its output.
     fn admin(&self, arguments: &[&str]) -> (bool, String) {
         let output = self.command(&[&["admin"], arguments].concat()).output().expect("it runs");
         (output.status.success(), output_text(&output))
@@ -354,7 +354,7 @@ fn hosts_restore_from_last_replica_or_from_node_backup() {
     });
     let (backup, text) = hosts.admin(&["backup-metadata"]);
     assert!(backup, "{text}");
-    // Two of three are gone for good; what was stored while only the first was, the last one has.
+    // Lose two of three replicas. The last one has what was stored after the first was lost.
     drop(metas.remove(0));
     block_on(stored("newer", 4));
     let last = hosts.test_dir.path().join("meta-3").display().to_string();
@@ -376,7 +376,7 @@ fn hosts_restore_from_last_replica_or_from_node_backup() {
         is_readable("newest", 5).await;
     });
 
-    // All are. The third node is started again, and without its shards no stripe is whole.
+    // Lose all replicas. Restart the third node, whose shards are needed to read any stripe.
     metas.clear();
     for host in 1..=3 {
         fs::remove_dir_all(hosts.test_dir.path().join(format!("meta-{host}"))).expect("removed");

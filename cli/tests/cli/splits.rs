@@ -1,4 +1,4 @@
-//! Groups of the metadata are split, and move to another replica, while clients write, read and list, and while whoever leads them is killed.
+//! Splits and moves metadata groups under client load, while their leaders are killed.
 
 use crate::common::{Process, TestCluster, TestDirectory, block_on, free_ports, program, signal};
 use std::fs::File;
@@ -11,7 +11,7 @@ use tenfour_client::{Pattern, S3};
 use tenfour_daemon::config::{self, MetaFile};
 
 const TIMEOUT: Duration = Duration::from_secs(180);
-/// What a client does by itself: tries again, for so long.
+/// How long the load retries a request, as a client would.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 
 fn tenfour(up: &TestCluster, arguments: &[&str]) -> (bool, String) {
@@ -24,7 +24,7 @@ fn tenfour(up: &TestCluster, arguments: &[&str]) -> (bool, String) {
 fn status(up: &TestCluster) -> serde_json::Value {
     let started = Instant::now();
     loop {
-        // Without a leader there may be none for a moment.
+        // The status may be unavailable briefly while there is no leader.
         match tenfour(up, &["status", "--json"]) {
             (true, text) => return serde_json::from_str(&text).expect("JSON"),
             (false, reason) => assert!(started.elapsed() < TIMEOUT, "{reason}"),
@@ -33,11 +33,11 @@ fn status(up: &TestCluster) -> serde_json::Value {
 }
 
 fn pattern(number: u64) -> Pattern {
-    // Small ones share stripes, also with objects of the other half.
+    // Small objects share stripes, including across the two halves of a split.
     Pattern::new(number, [300, 20_000, 700_000][number as usize % 3] + number)
 }
 
-/// Ends a load, also when a test fails: its thread would be waited for.
+/// Stops the load on drop, so that a failing test does not hang while joining its thread.
 struct StopOnDrop(Arc<AtomicBool>);
 
 impl Drop for StopOnDrop {
@@ -46,7 +46,7 @@ impl Drop for StopOnDrop {
     }
 }
 
-/// Writes and reads until it is told to stop; how many objects there are.
+/// Writes and reads objects until `stop` is set. Returns the number written.
 async fn load(clients: Vec<S3>, stop: Arc<AtomicBool>) -> u64 {
     let mut number = 0;
     while !stop.load(Ordering::Relaxed) {
@@ -66,7 +66,7 @@ async fn load(clients: Vec<S3>, stop: Arc<AtomicBool>) -> u64 {
     number
 }
 
-/// Kills the replica that leads a group, if one does. It is started again by itself.
+/// Kills the group's leader, if it has one. The supervisor restarts it.
 fn kill_leader(up: &TestCluster, group: u64) -> bool {
     let status = status(up);
     let groups = status["metadata_groups"].as_array().expect("groups");
@@ -79,7 +79,7 @@ fn kill_leader(up: &TestCluster, group: u64) -> bool {
     !pids.is_empty()
 }
 
-/// Every object is listed, once, and is what was written.
+/// Asserts that every object is listed exactly once and has the expected content.
 fn check(client: &S3, objects: u64) {
     block_on(async {
         let (mut listed, mut after) = (Vec::new(), None);
@@ -99,13 +99,13 @@ fn check(client: &S3, objects: u64) {
     });
 }
 
-/// Starts a replica that has only the groups that move to it.
+/// Starts a non-voting replica that hosts only the groups moved to it.
 fn start_host(test_dir: &TestDirectory, up: &TestCluster) -> Process {
     let listen = SocketAddr::from(([127, 0, 0, 1], free_ports(1)));
     let mut file: MetaFile = config::read(&up.dir.join("meta-2/config.toml")).expect("a replica's file");
     (file.id, file.listen, file.folder) = (9, listen.into(), test_dir.path().join("meta-9"));
     file.peers.insert("9".to_owned(), listen.into());
-    // An empty folder is that of a new replica.
+    // The empty directory belongs to a new replica, not to a lost one.
     file.replace_lost = false;
     let config_file = test_dir.path().join("meta-9.toml");
     config::write_private(&config_file, &file).expect("the new replica's file");
@@ -138,7 +138,7 @@ fn a_metadata_group_moves_to_another_replica_while_its_leaders_are_killed() {
         let (load_stop, stop_guard) = (Arc::clone(&stop), StopOnDrop(stop));
         let writing = scope.spawn(move || block_on(load(clients, load_stop)));
         std::thread::sleep(Duration::from_secs(2));
-        // There, and back to where it was.
+        // Move the group away, and back again.
         for (from, to) in [("1", "9"), ("9", "1")] {
             let (is_started, text) = moves(&["1", "--from", from, "--to", to]);
             assert!(is_started, "{text}");

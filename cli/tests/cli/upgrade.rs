@@ -1,7 +1,6 @@
-//! A cluster is upgraded process by process, and half-way back, while clients write and read.
+//! Rolling upgrades and partial rollbacks while clients write and read.
 //!
-//! The upgrade from be64bb09 runs that release's own binary, which `tools/build-release` builds. For older levels, this build is held at the
-//! level: it sends and stores nothing that a newer level brought, and says so.
+//! The upgrade from be64bb09 runs that release's own binary, built by `tools/build-release`. For older levels, this build is pinned to the level: it advertises that level, and neither sends nor stores anything newer.
 
 use crate::common::{TestCluster, TestDirectory, block_on, eventually, installed_tool, program, signal};
 use std::os::unix::fs::PermissionsExt;
@@ -20,12 +19,12 @@ use tenfour_types::{GroupId, Level, NodeId};
 
 /// The level of release d270f17.
 const RELEASE_LEVEL: Level = Level(2);
-/// A process is back within this after it was asked to end.
+/// Maximum time for a terminated process to serve again.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(60);
-/// What a client does by itself: tries again, for so long.
+/// How long a failed request is retried, as a real client would.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Writes and reads through all gateways until it is told to stop.
+/// Background load: writes and reads objects through all gateways until stopped.
 struct Load {
     stop: Arc<AtomicBool>,
     task: tokio::task::JoinHandle<u64>,
@@ -60,14 +59,14 @@ impl Load {
         Self { stop, task, retries }
     }
 
-    /// How many objects were written and read, and how many tries that took beyond the first.
+    /// Stops the load. Returns the number of objects written and read, and the number of retries.
     async fn finish(self) -> (u64, u64) {
         self.stop.store(true, Ordering::Relaxed);
         (self.task.await.expect("no failure after retries"), self.retries.load(Ordering::Relaxed))
     }
 }
 
-/// Has processes started again, of the version that speaks this level.
+/// Restarts processes pinned to `level`, or unpinned if it is `None`.
 async fn restart(up: &TestCluster, metadata: &Metadata, names: &[String], level: Option<Level>) {
     for name in names {
         let file = up.dir.join(name).join("config.toml");
@@ -97,7 +96,7 @@ async fn restart_unchanged(up: &TestCluster, metadata: &Metadata, names: &[Strin
     }
 }
 
-/// Whether a process has been heard since; gateways are not waited for, since clients go to another one.
+/// Returns whether a restarted process serves again. Gateways are not awaited, since clients fail over to another one.
 async fn is_serving(metadata: &Metadata, name: &str, since: Instant) -> bool {
     match name.split_once('-') {
         Some(("node", number)) => match metadata.cluster_query(ClusterQuery::Status).await {
@@ -125,7 +124,7 @@ fn admin_level(up: &TestCluster, extra_args: &[&str]) -> (bool, String) {
     (output.status.success(), String::from_utf8_lossy(&text).into_owned())
 }
 
-/// Raises the cluster to the newest level, as soon as all processes are heard to speak it.
+/// Raises the cluster to the newest level as soon as all processes report that they support it.
 async fn raise(up: &TestCluster, metadata: &Metadata) {
     let deadline = Instant::now() + RESTART_TIMEOUT;
     loop {
@@ -138,7 +137,7 @@ async fn raise(up: &TestCluster, metadata: &Metadata) {
     assert_eq!(metadata.refresh_level().await.expect("the level").level, Level::NEWEST);
 }
 
-/// The stripes that were written at the first level are found by place, once the cluster is at the next.
+/// Waits until stripes written at level 1 can be listed by placement group after the upgrade.
 async fn assert_stripe_index_is_built(metadata: &Metadata) {
     let groups: Vec<GroupId> =
         (0..).map(GroupId).zip(&metadata.map().groups).map(|(group, _)| group).collect();
@@ -149,7 +148,7 @@ async fn assert_stripe_index_is_built(metadata: &Metadata) {
             let listed = IndexQuery::StripeIds { groups: groups.clone(), after: None, up_to: None, limit };
             let (listed, rows) =
                 (run_query(listed).await, run_query(IndexQuery::Stripes { after: None, limit }).await);
-            // What is let go in between may be in one of them alone.
+            // A stripe that is released between the two queries may appear in only one of them.
             if let (IndexResponse::StripeIds(Some(listed)), IndexResponse::Stripes(rows)) = (listed, rows)
                 && !listed.items.is_empty()
                 && (listed.up_to.is_some() || listed.items.len() == rows.len())
@@ -166,12 +165,12 @@ async fn assert_stripe_index_is_built(metadata: &Metadata) {
     }
 }
 
-/// Whose nodes speak no newer level can say neither how fast shards move nor what pace was set.
+/// Nodes at level 1 report neither the rate of shard moves nor the configured pace.
 #[test]
 fn status_works_at_first_level_while_shards_move() {
     let test_dir = TestDirectory::new();
     let up = TestCluster::start(&test_dir, 1, &["--nodes", "5", "--level", "1"]);
-    // So that what begins to move does not arrive.
+    // Stop the nodes, so that the moves do not complete.
     signal(&up.pids("node"), "-STOP");
     block_on(async {
         let metadata = connect(&cluster_section_of(&up.dir).expect("its plan")).await.expect("metadata");
@@ -184,7 +183,7 @@ fn status_works_at_first_level_while_shards_move() {
     assert!(stop_flag.contains("time left unknown"), "{stop_flag}");
 }
 
-/// A cluster that was held at the first level is raised past the second, and has what that brought.
+/// A cluster pinned to level 1 is raised past level 2, and gains that level's features.
 #[test]
 fn cluster_is_raised_from_first_to_newest_level() {
     let test_dir = TestDirectory::new();
@@ -226,7 +225,7 @@ fn rolling_upgrade_and_rollback_fail_no_requests() {
         to(nodes(1..=3), None).await;
         let (raised, reason) = admin_level(&up, &["--raise"]);
         assert!(!raised && reason.contains("the cluster stays at level 2"), "{reason}");
-        // Back, as if something were wrong with the new version.
+        // Roll back, as if the new version were faulty.
         to(vec!["meta-1".to_owned()], Some(RELEASE_LEVEL)).await;
         to(nodes(1..=1), Some(RELEASE_LEVEL)).await;
         for meta in 1..=3 {
@@ -246,13 +245,13 @@ fn rolling_upgrade_and_rollback_fail_no_requests() {
         println!("{objects} objects written and read meanwhile, {retries} retries, {:?}", started.elapsed());
         assert!(objects > 10);
 
-        // What was stored before is the null version of its key, and stays beside what is written now.
+        // An object from before versioning becomes its key's null version, and is kept alongside new versions.
         client.enable_versioning().await.expect("versioning");
         client.put("before", Pattern::new(7, 100)).await.expect("a PUT");
         assert_eq!(client.list_versions("before").await.expect("versions"), 2);
         client.get_compare("before", &Pattern::new(7, 100)).await.expect("the new version");
 
-        // The groups of the older release can be split from now on.
+        // Groups created by the older release can now be split.
         for group in ["1", "2"] {
             let split = ["admin", "split-group", group, "--yes", "--wait", "--data"];
             let split = Command::new(program()).args(split).arg(&up.dir).output().expect("the command");
@@ -267,7 +266,7 @@ fn rolling_upgrade_and_rollback_fail_no_requests() {
                 .expect("an object written during the upgrade");
         }
     });
-    // Whoever comes back old now is told so.
+    // A process that restarts with an old version is rejected, with an explanation.
     let old = up.dir.join("node-05/config.toml");
     let text = std::fs::read_to_string(&old).expect("its configuration");
     std::fs::write(&old, text.replace("[cluster]", "[cluster]\nlevel = 2")).expect("its configuration");
@@ -302,7 +301,7 @@ fn rolling_upgrade_from_be64bb09_and_back_keeps_serving() {
         (1..=count).map(|number| format!("{role}-{number:0width$}")).collect()
     };
     let processes = [names("meta", 3, 1), names("node", 5, 2), names("gateway", 2, 1)].concat();
-    // One process of the release keeps the cluster at its level, and so the way back open.
+    // One process stays on the release, which keeps the level down and rollback possible.
     let all_but_last = &processes[..processes.len() - 1];
     block_on(async {
         let client = up.client(0, "upgraded");

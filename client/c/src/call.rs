@@ -1,8 +1,7 @@
-//! How calls are made: waited for on the caller's thread, or let go on and told of when they are through; and cancelled.
+//! Runs calls: synchronously on the caller's thread, or asynchronously with a completion callback or queue. Also implements cancellation.
 //!
-//! Invariant: a call is through when its future is gone and its memory is the caller's again, whether it succeeded, failed, panicked or was
-//! cancelled.
-#![allow(unsafe_code)] // Functions that C finds by name.
+//! Invariant: a call is complete only when its future is dropped and the caller owns its memory again, whether it succeeded, failed, panicked or was cancelled.
+#![allow(unsafe_code)] // Exports functions to C with `no_mangle`.
 
 use crate::client::{Client, tell};
 use crate::error::CallError;
@@ -24,7 +23,7 @@ type DoneCallback = extern "C" fn(UserData, ViewPtr<ErrorView>);
 /// `tenfour_call`
 pub struct Call {
     is_cancelled: watch::Sender<bool>,
-    /// Who is told; nobody, when the caller waits.
+    /// How completion is reported; `None` for a synchronous call.
     completion: Option<Completion>,
 }
 
@@ -34,31 +33,31 @@ enum Completion {
     Queue(Arc<Queue>, UserData),
 }
 
-/// `tenfour_queue`: calls that are through, and that nobody has asked for yet.
+/// `tenfour_queue`: completed calls that have not been polled yet.
 #[derive(Default)]
 pub struct Queue {
     completed: Mutex<VecDeque<(UserData, Outcome)>>,
     arrived: Condvar,
 }
 
-/// What a call does, and the memory of the caller that it works in.
+/// A call's future, and the caller's memory that it uses.
 pub struct Work<C> {
-    /// It tells its results as its last step.
+    /// The future. It writes its output parameters as its last step.
     pub call: C,
-    /// The memory.
+    /// The caller's memory, if the call uses any.
     pub borrowed: Option<Borrowed>,
-    /// Whether it may have changed something when it is cancelled.
+    /// Whether the call modifies data, so that cancelling it leaves the outcome unknown.
     pub changes: bool,
 }
 
 impl<C> Work<C> {
-    /// That works in no memory of the caller.
+    /// Creates work that uses none of the caller's memory.
     pub fn without_memory(call: C, is_mutating: bool) -> Self {
         Self { call, borrowed: None, changes: is_mutating }
     }
 }
 
-/// Makes a call. What is wrong with its arguments `begin` says, and nobody else is told.
+/// Runs a call. Argument errors from `prepare` are returned directly, and never reach the callback or queue.
 pub fn make<C: Future<Output = Outcome> + Send + 'static>(
     client: Result<Arc<Client>, CallError>,
     call_handle: &Handle<Call>,
@@ -91,7 +90,7 @@ async fn run_to_completion<C: Future<Output = Outcome>>(
     let Work { call, borrowed, changes: is_mutating } = work;
     let cancelled = async {
         match call_handle.map(|call_handle| call_handle.is_cancelled.subscribe()) {
-            // The sender is held by who asks.
+            // Cannot fail: the borrowed `Call` holds the sender.
             Some(mut completion) => drop(completion.wait_for(|is_cancelled| *is_cancelled).await),
             None => pending().await,
         }
@@ -127,7 +126,7 @@ impl Completion {
             Self::Callback(done, context) => {
                 let completion =
                     move || done(context, outcome.map_or_else(|err| error(&err), |()| ViewPtr::NULL));
-                // It may wait, and make calls.
+                // The callback may block, and may make further calls.
                 drop(tokio::task::spawn_blocking(move || tell(&client, completion)).await);
             }
             Self::Queue(queue, context) => {
@@ -139,7 +138,7 @@ impl Completion {
 }
 
 impl Queue {
-    /// The next that is through; none within this time.
+    /// Returns the next completed call, or `None` on timeout.
     fn next(&self, timeout: Option<Duration>) -> Option<(UserData, Outcome)> {
         let completed = self.completed.lock().unwrap_or_else(PoisonError::into_inner);
         let is_empty = |completed: &mut VecDeque<_>| completed.is_empty();

@@ -1,8 +1,7 @@
-//! One client, from its making to its end, and its buffers.
+//! A client's lifecycle, and its buffers.
 //!
-//! Invariant: a client ends after its last call, and after whoever was told of that has returned. Whoever frees it finds all of its calls through,
-//! but for the one that it is being told of.
-#![allow(unsafe_code)] // Functions that C finds by name.
+//! Invariant: a client shuts down only after its last call has completed and that call's callback has returned. When `tenfour_client_free` returns, all calls have completed, except the one from whose callback it was called.
+#![allow(unsafe_code)] // Exports functions to C with `no_mangle`.
 
 use crate::error::CallError;
 use crate::memory::{Memory, RegisteredBuffer};
@@ -18,30 +17,30 @@ use tokio::runtime::{Builder, Handle as Threads, Runtime};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-/// The end of a connection, and of threads, is waited for so long.
+/// Timeout for disconnecting, and again for stopping the threads.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 const VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), "\0");
 
 thread_local! {
-    /// The client that this thread is telling C of a call of.
+    /// The client whose completion callback this thread is running.
     static TELLS: Cell<*const Client> = const { Cell::new(std::ptr::null()) };
 }
 
 /// `tenfour_client`
 pub struct Client {
-    /// The SDK's.
+    /// The Rust SDK's client.
     pub sdk: tenfour_client::native::Client,
-    /// What its calls work in.
+    /// Tracks the memory that calls use.
     pub memory: Arc<Memory>,
-    /// Of its runtime.
+    /// Handle to the client's runtime.
     pub threads: Threads,
     runtime: Mutex<Option<Runtime>>,
-    /// Calls that run.
+    /// Number of calls in flight.
     running: watch::Sender<usize>,
     is_closed: watch::Sender<bool>,
 }
 
-/// A call runs.
+/// Counts as a call in flight until dropped.
 pub struct CallGuard(Arc<Client>);
 
 impl Drop for CallGuard {
@@ -71,7 +70,7 @@ impl Client {
         })
     }
 
-    /// Begins a call, if there can be one.
+    /// Registers a call. Fails if the client is shutting down, or was inherited across a fork.
     pub fn enter(self: &Arc<Self>) -> Result<CallGuard, CallError> {
         if self.memory.is_inherited() {
             let text = "this client was created before a fork: create a new one in the child process";
@@ -82,13 +81,13 @@ impl Client {
         if *self.is_closed.borrow() { Err(CallError::cancelled(false)) } else { Ok(running) }
     }
 
-    /// Until the client is freed.
+    /// Resolves when the client is freed.
     pub async fn wait_closed(&self) {
-        // The sender is ours.
+        // Cannot fail: `self` holds the sender.
         drop(self.is_closed.subscribe().wait_for(|is_closed| *is_closed).await);
     }
 
-    /// Cancels the calls that run, until no more than so many are left.
+    /// Cancels the calls in flight, and waits until at most `left` remain.
     fn cancel_all_but(&self, remaining: usize) {
         self.is_closed.send_replace(true);
         drop(self.threads.block_on(self.running.subscribe().wait_for(|count| *count <= remaining)));
@@ -103,7 +102,7 @@ impl Client {
     }
 }
 
-/// Tells C of a call. Meanwhile this thread may make calls, and even free the client.
+/// Runs a C completion callback, which may make calls and even free the client.
 pub fn tell(client: &Client, callback: impl FnOnce()) {
     TELLS.set(client);
     catch_or((), callback);
@@ -129,11 +128,11 @@ extern "C" fn tenfour_client_free(client: Handle<Client>) {
         let Some(client) = client.take() else { return };
         if client.memory.is_inherited() {
             client.memory.close_inherited();
-            // Its threads are the parent's, and so is what devices know of it: nothing can be ended here.
+            // The threads and device registrations belong to the parent, so the child cannot shut them down.
             std::mem::forget(client);
         } else if std::ptr::eq(TELLS.get(), &*client) {
             client.cancel_all_but(1);
-            // The last of its calls is through when this has returned.
+            // The last call completes only when this callback returns, so shut down on another thread.
             drop(std::thread::Builder::new().name("tenfour-end".to_owned()).spawn(move || client.close()));
         } else {
             client.close();
@@ -211,7 +210,7 @@ extern "C" fn tenfour_buffer_free(buffer: Handle<RegisteredBuffer>) {
     catch_or((), || {
         let Some(buffer) = buffer.take() else { return };
         if buffer.is_inherited() {
-            // A device knows it for the parent.
+            // The device registration belongs to the parent.
             return std::mem::forget(buffer);
         }
         buffer.end();

@@ -1,4 +1,4 @@
-//! Why a call failed, as C is told: a kind, a text that says what helps, and what is known of the outcome.
+//! Errors as reported to C: a kind, a message, and whether the outcome is known.
 
 use tenfour_client::ClientError;
 use tenfour_client::native::Error;
@@ -24,7 +24,7 @@ pub enum ErrorKind {
     Bug = 15,
 }
 
-/// Why a call failed.
+/// The error of a failed call.
 #[derive(Clone, Debug)]
 pub struct CallError {
     pub kind: ErrorKind,
@@ -40,17 +40,17 @@ impl CallError {
         Self { kind, text, code: None, is_retryable: false, outcome_unknown: false, needed: 0 }
     }
 
-    /// The caller's own.
+    /// An invalid argument.
     pub fn argument(text: String) -> Self {
         Self::new(ErrorKind::InvalidArgument, text)
     }
 
-    /// The same: something is missing.
+    /// A required argument is NULL.
     pub fn null(what: &str) -> Self {
         Self::argument(format!("{what} must not be NULL"))
     }
 
-    /// More is to be read than there is room for.
+    /// The buffer is too small for the requested range.
     pub fn too_small(needed: u64, capacity: usize) -> Self {
         let text = format!(
             "the read needs {needed} bytes, but the buffer has {capacity}: pass a larger buffer, or request a range"
@@ -58,7 +58,7 @@ impl CallError {
         Self { needed, ..Self::new(ErrorKind::BufferTooSmall, text) }
     }
 
-    /// Before it had begun, or on its way, when it may have changed something.
+    /// The call was cancelled. `outcome_unknown` means that it was in flight and may have taken effect.
     pub fn cancelled(outcome_unknown: bool) -> Self {
         let text = match outcome_unknown {
             true => {
@@ -69,7 +69,7 @@ impl CallError {
         Self { outcome_unknown, ..Self::new(ErrorKind::Cancelled, text.to_owned()) }
     }
 
-    /// It panicked.
+    /// The call panicked.
     pub fn bug() -> Self {
         let text = "internal error in the client library: this is a bug; see standard error for details";
         Self::new(ErrorKind::Bug, text.to_owned())
@@ -107,7 +107,7 @@ fn kind_of(error: &Error) -> ErrorKind {
     }
 }
 
-/// Of S3's codes.
+/// Maps an S3 error code to a kind.
 fn kind_of_code(code: &str) -> ErrorKind {
     match code {
         "NoSuchKey" | "NoSuchVersion" | "NoSuchBucket" | "NoSuchUpload" | "NotFound" => ErrorKind::NotFound,
@@ -129,7 +129,7 @@ fn kind_of_code(code: &str) -> ErrorKind {
 mod tests {
     use super::*;
 
-    /// By name, as the header has them.
+    /// Matches the header's constants to the variants by name.
     #[test]
     fn kind_values_match_the_c_header() {
         let header = include_str!("../include/tenfour.h");

@@ -1,10 +1,8 @@
-//! libtenfour: the SDK's client for C, and for what calls C. `include/tenfour.h` is its documentation, and says what pointers must be.
+//! libtenfour: the SDK for C, and for languages that call C. `include/tenfour.h` documents the API and its requirements on pointers.
 //!
-//! Each function checks its arguments and copies its texts (`raw`), and makes the call of the SDK as an own task would (`call`). Results are
-//! structures that C reads, with all that they point to behind them (`views`).
+//! Each function validates its arguments and copies its strings (`raw`), then runs the Rust SDK's call (`call`). Results are C structures that own everything they point to (`views`).
 //!
-//! Invariants: a call has returned, or was told of, only when nothing can touch the caller's memory any more (`memory`). No panic leaves: it is an
-//! error like another.
+//! Invariants: a call returns or reports completion only when nothing can access the caller's memory any more (`memory`). Panics never unwind into C; they become errors.
 
 mod call;
 mod client;

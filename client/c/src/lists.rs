@@ -1,5 +1,5 @@
-//! Listings of objects and versions; buckets.
-#![allow(unsafe_code)] // Functions that C finds by name.
+//! C functions for listing objects and versions, and for managing buckets.
+#![allow(unsafe_code)] // Exports functions to C with `no_mangle`.
 
 use crate::call::{Call, Work, make};
 use crate::client::Client;

@@ -1,12 +1,9 @@
-//! Memory of the caller, lent to calls, and how it is known that it is the caller's again.
+//! Lends the caller's memory to calls, and detects when the caller owns it again.
 //!
-//! Whatever the fabric makes of it (grants, operations, registrations) holds a [`CallerMemory`], and who waits for the memory learns when the last of
-//! them is gone. Memory that is used again (`tenfour_buffer`) is described once for all calls, so that a device gets to know it once: there each call
-//! waits for what was made of its own part, however long others work beside it.
+//! Everything that the fabric derives from the memory (grants, operations, registrations) holds a [`Described`], and waiters are woken when the last holder is dropped. Reusable memory (`tenfour_buffer`) is described once for all calls, so that a device registers it once; each call then waits only for the holders of its own range, regardless of other calls on the same buffer.
 //!
-//! Invariant: the address and the length that are described are those of memory that lives: C's until the call is through or the buffer is
-//! freed, or pages of ours that the description holds.
-#![allow(unsafe_code)] // Memory comes as a pointer and a length.
+//! Invariant: a described address range is live memory: either the C caller's, until the call completes or the buffer is freed, or pages that the description owns.
+#![allow(unsafe_code)] // Memory is passed as a pointer and a length.
 
 use crate::error::CallError;
 use crate::raw::RawSlice;
@@ -23,25 +20,25 @@ use tenfour_types::Scaled as _;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-/// Buffers begin at the beginning of a page.
+/// Alignment of allocated buffers.
 const PAGE_BYTES: usize = 4096;
-/// How often the end of the last call is looked for when a buffer is freed.
+/// Interval at which freeing a buffer polls for the end of its last call.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
-/// A gateway may take so long to let go of memory before it is hung up on.
+/// Time that a gateway has to release the memory before the connection is closed.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Told by its end: nobody touches the memory any more.
+/// Closed when nothing accesses the memory any more.
 type Freed = watch::Receiver<()>;
-/// The first address of a buffer, and the one behind its last.
+/// A buffer's start address and exclusive end address.
 type AddressRange = (usize, usize);
 
-/// Pages of ours.
+/// Page-aligned memory that this library allocated.
 struct Pages {
     start: NonNull<u8>,
     layout: Layout,
 }
 
-// SAFETY: it owns plain memory, and gives out nothing but the address.
+// SAFETY: `Pages` owns plain memory, and exposes only its address.
 unsafe impl Send for Pages {}
 // SAFETY: as above.
 unsafe impl Sync for Pages {}
@@ -50,7 +47,7 @@ impl Pages {
     fn new(bytes: usize) -> Result<Self, CallError> {
         let allocation_error = || CallError::argument(format!("failed to allocate {bytes} bytes"));
         let layout = Layout::from_size_align(bytes.max(1), PAGE_BYTES).map_err(|_| allocation_error())?;
-        // SAFETY: the layout has at least one byte.
+        // SAFETY: the layout's size is not zero.
         let start = NonNull::new(unsafe { alloc_zeroed(layout) }).ok_or_else(allocation_error)?;
         Ok(Self { start, layout })
     }
@@ -63,7 +60,7 @@ impl Drop for Pages {
     }
 }
 
-/// Memory as the SDK takes it.
+/// A memory range in the form that the SDK accepts.
 struct CallerMemory {
     slice: RawSlice,
     is_writable: bool,
@@ -71,7 +68,7 @@ struct CallerMemory {
     _freed_sender: watch::Sender<()>,
 }
 
-// SAFETY: `tenfour.h` asks for memory that is there until the call is through or the buffer is freed, and both wait for the end of this.
+// SAFETY: `tenfour.h` requires the memory to stay valid until the call completes or the buffer is freed, and both wait until this value is dropped.
 unsafe impl HostMemory for CallerMemory {
     fn start(&self) -> NonNull<u8> {
         self.slice.start
@@ -86,7 +83,7 @@ unsafe impl HostMemory for CallerMemory {
     }
 }
 
-// SAFETY: as above; the driver is asked what lies there.
+// SAFETY: as above; the address is validated by querying the CUDA driver.
 unsafe impl CudaMemory for CallerMemory {
     fn address(&self) -> u64 {
         self.slice.start.addr().get() as u64
@@ -101,67 +98,67 @@ unsafe impl CudaMemory for CallerMemory {
     }
 }
 
-/// Described memory.
+/// Memory that the SDK has adopted.
 enum Region {
     Host(HostRegion),
     Device(DeviceRegion),
 }
 
-/// What is known of a buffer.
+/// An entry in the table of reusable buffers.
 struct RegisteredRegion {
     region: Region,
     freed: Freed,
 }
 
-/// Memory to read into.
+/// The destination of a read.
 pub enum ReadTarget {
-    /// Of the host.
+    /// Host memory.
     Host(Buffer),
-    /// Of a GPU.
+    /// GPU memory.
     Device(DeviceRegion),
 }
 
-/// Memory to send.
+/// The source of a write.
 pub enum WriteSource {
-    /// Of the host.
+    /// Host memory.
     Host(Frozen),
-    /// Of a GPU.
+    /// GPU memory.
     Device(DeviceRegion),
 }
 
-/// The memory that one client's calls work in.
+/// Tracks the memory that one client's calls use.
 pub struct Memory {
     sdk: Client,
     registered: Mutex<BTreeMap<AddressRange, RegisteredRegion>>,
     process: u32,
 }
 
-/// Memory that a call works in.
+/// Memory on loan to a call.
 pub struct Borrowed {
     freed: Freed,
-    /// It lies in a buffer.
+    /// Whether the memory is part of a reusable buffer.
     is_registered: bool,
     released: ReleaseFlag,
 }
 
-/// Set by a call when it is certain that nobody works in its part of a buffer any more, which a device may say a little later.
+/// Set by a call once nothing can access its range of a buffer any more. The device may confirm that slightly later.
 #[derive(Clone, Default)]
 pub struct ReleaseFlag(Arc<AtomicBool>);
 
 impl ReleaseFlag {
-    /// It is free.
+    /// Marks the memory as released.
     pub fn set(&self) {
         self.0.store(true, Ordering::Relaxed);
     }
 }
 
 impl Borrowed {
-    /// For the call to say so.
+    /// Returns the flag with which the call marks the memory as released.
     pub fn back(&self) -> ReleaseFlag {
         self.released.clone()
     }
 
-    /// Whether a device may know it from the last call.
+    /// Returns whether the memory is in a reusable buffer, and so may already be registered with a device.
     pub fn is_registered(&self) -> bool {
         self.is_registered
     }
@@ -173,20 +170,20 @@ fn address_range(slice: RawSlice) -> AddressRange {
 }
 
 impl Memory {
-    /// Of this client.
+    /// Creates the tracker for a client.
     pub fn new(sdk: Client) -> Self {
         Self { sdk, registered: Mutex::default(), process: std::process::id() }
     }
 
-    /// Whether this process is a child of the one that connected: it has the memory, but none of the threads, and the devices are not its own.
+    /// Returns whether this process is a forked child of the one that connected. A child has the memory, but neither the threads nor the devices.
     pub fn is_inherited(&self) -> bool {
         self.process != std::process::id()
     }
 
-    /// In such a child, once: closes what would keep gateways from noticing that the parent is gone.
+    /// Closes the inherited descriptors that would keep gateways from noticing the parent's exit. Call once, in a forked child.
     pub fn close_inherited(&self) {
         for descriptor in self.sdk.lifelines() {
-            // SAFETY: nothing else of this process uses it or closes it: the client is never dropped here.
+            // SAFETY: nothing else in this process uses or closes the descriptor, since the child never drops the client.
             drop(unsafe { OwnedFd::from_raw_fd(descriptor) });
         }
     }
@@ -219,19 +216,18 @@ impl Memory {
         (region, 0..slice.bytes, Borrowed { freed, is_registered: false, released: ReleaseFlag::default() })
     }
 
-    /// Memory to read into.
+    /// Lends memory as the destination of a read.
     pub fn borrow_for_read(&self, slice: RawSlice) -> Result<(ReadTarget, Borrowed), CallError> {
         let (region, range, borrowed) = self.lend(slice, true);
         let memory = match region {
-            // SAFETY: the header asks that nobody touches it during the call. Who does gets bytes that are anything; no decision about memory is
-            // made by them.
+            // SAFETY: the header forbids accessing the memory during the call. A caller that does gets arbitrary bytes, but memory safety does not depend on them.
             Region::Host(region) => unsafe { region.buffer(range) }.map(ReadTarget::Host),
             Region::Device(region) => region.slice(range).map(ReadTarget::Device),
         };
         Ok((memory.ok_or_else(CallError::bug)?, borrowed))
     }
 
-    /// Memory to send.
+    /// Lends memory as the source of a write.
     pub fn borrow_for_write(&self, slice: RawSlice) -> Result<(WriteSource, Borrowed), CallError> {
         let (region, range, borrowed) = self.lend(slice, false);
         let memory = match region {
@@ -242,7 +238,7 @@ impl Memory {
         Ok((memory.ok_or_else(CallError::bug)?, borrowed))
     }
 
-    /// Waits until nobody touches it any more; for a gateway that takes too long, until the connection is closed.
+    /// Waits until nothing accesses the memory any more. Disconnects if the gateway does not release it in time.
     pub async fn wait_for_release(&self, borrowed: Borrowed) {
         let Borrowed { mut freed, is_registered, released } = borrowed;
         if is_registered && released.0.load(Ordering::Relaxed) {
@@ -254,19 +250,19 @@ impl Memory {
         }
     }
 
-    /// New memory, zeroed, that is used again.
+    /// Allocates a zeroed, reusable buffer.
     pub fn allocate(self: &Arc<Self>, bytes: usize) -> Result<RegisteredBuffer, CallError> {
         let pages = Pages::new(bytes)?;
         let slice = RawSlice { start: pages.start, bytes };
         self.register(slice, true, self.describe(slice, true, Some(pages)))
     }
 
-    /// Memory of the caller that is used again.
+    /// Makes the caller's host memory a reusable buffer.
     pub fn adopt(self: &Arc<Self>, slice: RawSlice) -> Result<RegisteredBuffer, CallError> {
         self.register(slice, false, self.describe(slice, true, None))
     }
 
-    /// The same for memory of a GPU.
+    /// Makes the caller's GPU memory a reusable buffer.
     pub fn adopt_device(self: &Arc<Self>, slice: RawSlice) -> Result<RegisteredBuffer, CallError> {
         let (end, freed) = watch::channel(());
         let described = CallerMemory { slice, is_writable: true, _pages: None, _freed_sender: end };
@@ -292,12 +288,12 @@ impl Memory {
     }
 }
 
-/// Until the last who holds the memory is gone.
+/// Waits until the last holder of the memory is dropped.
 async fn wait_until_freed(freed: &mut Freed) {
     while freed.changed().await.is_ok() {}
 }
 
-/// A buffer that C holds (`tenfour_buffer`).
+/// A reusable buffer held by C (`tenfour_buffer`).
 pub struct RegisteredBuffer {
     memory: Arc<Memory>,
     slice: RawSlice,
@@ -305,17 +301,17 @@ pub struct RegisteredBuffer {
 }
 
 impl RegisteredBuffer {
-    /// Where it lies.
+    /// Returns the buffer's address and length.
     pub fn place(&self) -> RawSlice {
         self.slice
     }
 
-    /// Whether it was made before a fork, by the parent.
+    /// Returns whether the parent process created the buffer before a fork.
     pub fn is_inherited(&self) -> bool {
         self.memory.is_inherited()
     }
 
-    /// Lets go of it. Memory of the caller is waited for.
+    /// Unregisters the buffer. If the memory is the caller's, blocks until nothing uses it.
     pub fn end(&self) {
         let Some(RegisteredRegion { region, freed }) =
             self.memory.registered().remove(&address_range(self.slice))

@@ -1,6 +1,6 @@
-//! Objects: put, get, head, delete; and what carries such calls.
-#![allow(unsafe_code)] // Functions that C finds by name.
-#![allow(clippy::too_many_arguments)] // C has no names for arguments.
+//! C functions to put, get, head and delete objects, and to query the transport.
+#![allow(unsafe_code)] // Exports functions to C with `no_mangle`.
+#![allow(clippy::too_many_arguments)] // The signatures mirror the C API.
 
 use crate::call::{Call, Work, make};
 use crate::client::Client;
@@ -13,10 +13,10 @@ use std::ffi::c_char;
 use std::sync::Arc;
 use tenfour_client::native::{Buffer, Error, GetOptions, Got};
 
-/// Smaller objects are copied, over a device too, which would first have to get to know the memory.
+/// Smaller reads are copied even over an RDMA device, to avoid registering the memory.
 const ZERO_COPY_BYTES_MIN: usize = 64 << 10;
 
-/// Reads to the beginning of some memory. `released` is set when that is free again.
+/// Reads an object into the start of `into`. Sets `released` once the memory is no longer in use.
 async fn read(
     client: &Client,
     object_name: &ObjectName,
@@ -33,7 +33,7 @@ async fn read(
         ReadTarget::Device(into) => (into.len(), client.sdk.get_to_device(bucket, key, &into, options).await),
     };
     match got {
-        // What a gateway says of a range that does not fit, among other things.
+        // One cause of `InvalidRequest` is a range that does not fit in the buffer.
         Err(error) if error.code() == Some("InvalidRequest") => {
             let (first, end) = client.sdk.head_object(bucket, key, options).await?.range;
             let needed = end.saturating_sub(first);

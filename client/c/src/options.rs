@@ -1,8 +1,7 @@
-//! Options as C gives them, and as the SDK takes them.
+//! The C option structures, and their conversion to the SDK's options.
 //!
-//! Invariant: an option that is added later stands behind the end of the structure as programs know it that were compiled before: not in the room
-//! that is left behind its last field, where these have anything.
-#![allow(unsafe_code)] // They are read from memory of C.
+//! Invariant: a new field must start beyond the structure's previous size, never in its trailing padding, where programs compiled against an older header may have garbage.
+#![allow(unsafe_code)] // Options are read from C memory.
 
 use crate::error::CallError;
 use crate::raw::{Array, CStrPtr, Options};
@@ -13,7 +12,7 @@ use tenfour_client::native::{
 };
 use tenfour_types::native::VersionSelector;
 
-/// Below this nothing can be read whose size is not known.
+/// A smaller pool could not read an object of unknown size.
 const POOL_BYTES_MIN: usize = 64 << 10;
 
 /// `tenfour_client_options`
@@ -37,7 +36,7 @@ pub struct CClientOptions {
     customer_key: Array<[u8; 32]>,
 }
 
-// SAFETY: as the header has it; zeros are numbers and NULL.
+// SAFETY: the layout matches the header, and all-zero bytes are valid integers and NULL pointers.
 unsafe impl Options for CClientOptions {}
 
 /// `tenfour_header`
@@ -117,7 +116,7 @@ fn key(explicit: Option<String>, name: &str, env_name: &str) -> Result<String, C
 }
 
 impl CClientOptions {
-    /// With the keys and the region of the environment where none are given.
+    /// Builds the SDK's configuration. Credentials and region default to the AWS environment variables.
     pub fn config(self) -> Result<ClientConfig, CallError> {
         let explicit = self.access_key.optional("access_key")?;
         let token = self.session_token.optional("session_token")?;
@@ -186,7 +185,7 @@ fn tag(text: CStrPtr, what: &str) -> Result<Option<Tag>, CallError> {
 }
 
 impl CPutOptions {
-    /// As the SDK takes them.
+    /// Converts to the SDK's options.
     pub fn options(self) -> Result<PutOptions, CallError> {
         let mut headers = Vec::new();
         for Header { name, value } in self.headers.copied(self.headers_count, "headers")? {
@@ -198,16 +197,16 @@ impl CPutOptions {
     }
 }
 
-/// The name of an object, and of one of its versions.
+/// Identifies an object, and optionally one of its versions.
 pub struct ObjectName {
-    /// With what is asked of versions.
+    /// The bucket name, with the version selector appended.
     pub bucket: String,
-    /// Its key.
+    /// The object key.
     pub key: String,
 }
 
 impl ObjectName {
-    /// As C names it.
+    /// Copies the C strings.
     pub fn new(bucket: CStrPtr, key: CStrPtr, version: CStrPtr) -> Result<Self, CallError> {
         let (bucket, version) = (bucket.required("bucket")?, version.optional("version_id")?);
         let versions = version.as_deref().map_or(VersionSelector::None, VersionSelector::Id);
@@ -216,12 +215,12 @@ impl ObjectName {
 }
 
 impl CGetOptions {
-    /// The object that is meant.
+    /// Returns the requested object and version.
     pub fn named(self, bucket: CStrPtr, key: CStrPtr) -> Result<ObjectName, CallError> {
         ObjectName::new(bucket, key, self.version_id)
     }
 
-    /// As the SDK takes them.
+    /// Converts to the SDK's options.
     pub fn options(self) -> Result<GetOptions, CallError> {
         let range = match (self.start, self.length, self.last) {
             (0, 0, 0) => Range::All,
@@ -245,14 +244,14 @@ impl CGetOptions {
 }
 
 impl CDeleteOptions {
-    /// The version that is to go for ever, and what must hold.
+    /// Returns the version to delete permanently, if any, and the precondition.
     pub fn options(self) -> Result<(Option<String>, Precondition), CallError> {
         Ok((self.version_id.optional("version_id")?, precondition(self.if_match, false)?))
     }
 }
 
 impl CListOptions {
-    /// As the SDK takes them, and whether versions are to be listed.
+    /// Converts to the SDK's options; also returns whether to list versions.
     pub fn options(self) -> Result<(ListOptions, bool), CallError> {
         let (token, after) = (self.token.optional("token")?, self.start_after.optional("start_after")?);
         let env_name = match (token, after) {

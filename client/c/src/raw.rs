@@ -1,8 +1,7 @@
-//! Pointers as they come from C and go there. Only this file and `memory` follow them.
+//! Wrappers for pointers that cross the C boundary. Only this module and `memory` dereference them.
 //!
-//! Invariant: NULL is looked for here, everywhere. That other pointers are what `tenfour.h` asks for is the caller's to see to, as in any library
-//! for C.
-#![allow(unsafe_code)] // Pointers of C.
+//! Invariant: every pointer is checked for NULL here. As in any C library, the caller must ensure that other pointers meet the requirements of `tenfour.h`.
+#![allow(unsafe_code)] // Dereferences C pointers.
 
 use crate::error::CallError;
 use std::ffi::{CStr, c_char, c_void};
@@ -10,24 +9,24 @@ use std::mem::MaybeUninit;
 use std::ptr::NonNull;
 use std::sync::Arc;
 
-/// A text that ends with a zero byte, or NULL.
+/// A NUL-terminated string, or NULL.
 #[repr(transparent)]
 #[derive(Clone, Copy)]
 pub struct CStrPtr(*const c_char);
 
 impl CStrPtr {
-    /// A copy of it, if there is one.
+    /// Copies the string; `None` if the pointer is NULL.
     pub fn optional(self, name: &str) -> Result<Option<String>, CallError> {
         if self.0.is_null() {
             return Ok(None);
         }
-        // SAFETY: the header asks for a text that ends with a zero byte, and that nobody changes during the call.
+        // SAFETY: the header requires a NUL-terminated string that is not modified during the call.
         let text = unsafe { CStr::from_ptr(self.0) };
         let text = text.to_str().map_err(|_| CallError::argument(format!("{name} is not valid UTF-8")))?;
         Ok(Some(text.to_owned()))
     }
 
-    /// The same; there must be one.
+    /// Copies the string; fails if the pointer is NULL.
     pub fn required(self, name: &str) -> Result<String, CallError> {
         self.optional(name)?.ok_or_else(|| CallError::null(name))
     }
@@ -39,13 +38,13 @@ impl CStrPtr {
 pub struct Array<T>(*const T);
 
 impl<T: Copy> Array<T> {
-    /// A copy of the first, if there is an array.
+    /// Copies the first element; `None` if the pointer is NULL.
     pub fn first(self) -> Option<T> {
-        // SAFETY: the header asks for NULL, or for one at least.
+        // SAFETY: the header requires NULL or at least one element.
         (!self.0.is_null()).then(|| unsafe { *self.0 })
     }
 
-    /// A copy of so many.
+    /// Copies the first `count` elements.
     pub fn copied(self, count: usize, name: &str) -> Result<Vec<T>, CallError> {
         if count == 0 {
             return Ok(Vec::new());
@@ -53,20 +52,20 @@ impl<T: Copy> Array<T> {
         if self.0.is_null() {
             return Err(CallError::null(name));
         }
-        // SAFETY: the header asks for so many.
+        // SAFETY: the header requires `count` elements.
         Ok((0..count).map(|index| unsafe { *self.0.add(index) }).collect())
     }
 }
 
 impl Array<CStrPtr> {
-    /// The texts before the first NULL.
+    /// Copies the strings before the first NULL.
     pub fn to_strings(self, name: &str) -> Result<Vec<String>, CallError> {
         let mut found = Vec::new();
         if self.0.is_null() {
             return Ok(found);
         }
         loop {
-            // SAFETY: the header asks for a NULL behind the last; it was not reached yet.
+            // SAFETY: the header requires a terminating NULL, which has not been reached yet.
             let next = unsafe { *self.0.add(found.len()) };
             match next.optional(name)? {
                 Some(text) => found.push(text),
@@ -76,24 +75,24 @@ impl Array<CStrPtr> {
     }
 }
 
-/// Options that begin with their own size.
+/// An options structure whose first field is its own size.
 ///
 /// # Safety
 ///
-/// The type is a structure of C that begins with a `size_t`, and zeros are a value of it.
+/// The type must be a C structure that starts with a `size_t`, and for which all-zero bytes are a valid value.
 pub unsafe trait Options: Copy {}
 
-/// Options, or NULL for defaults.
+/// A pointer to options, or NULL for the defaults.
 #[repr(transparent)]
 #[derive(Clone, Copy)]
 pub struct In<T>(*const T);
 
 impl<T: Options> In<T> {
-    /// A copy of them. Programs that were compiled with the header of an older release know fewer fields.
+    /// Copies the options. Fields that a program compiled against an older header lacks are zero.
     pub fn read(self) -> Result<T, CallError> {
         let mut options = MaybeUninit::<T>::zeroed();
         if !self.0.is_null() {
-            // SAFETY: it begins with its size.
+            // SAFETY: the structure starts with its size.
             let bytes = unsafe { *self.0.cast::<usize>() };
             if !(size_of::<usize>()..=4096).contains(&bytes) {
                 return Err(CallError::argument(format!(
@@ -111,73 +110,73 @@ impl<T: Options> In<T> {
                 ));
             }
         }
-        // SAFETY: zeros are a value, and so is what the caller made of them.
+        // SAFETY: zeros are a valid value, and so are the fields that the caller supplied.
         Ok(unsafe { options.assume_init() })
     }
 }
 
-/// Where a result is to be told; may be NULL.
+/// An output parameter; may be NULL.
 #[repr(transparent)]
 pub struct OutPtr<T>(*mut T);
 
-// SAFETY: the header asks that the place stays until the call is through; nobody else touches it meanwhile.
+// SAFETY: the header requires the target to stay valid, and not to be accessed, until the call completes.
 unsafe impl<T> Send for OutPtr<T> {}
 
 impl<T> OutPtr<T> {
-    /// The same, where there must be a place.
+    /// Fails if the pointer is NULL.
     pub fn required(self, name: &str) -> Result<Self, CallError> {
         if self.0.is_null() { Err(CallError::null(name)) } else { Ok(self) }
     }
 
-    /// Tells it, if somebody wants to know.
+    /// Computes and writes the result, unless the pointer is NULL.
     pub fn set(self, result: impl FnOnce() -> T) {
         if !self.0.is_null() {
-            // SAFETY: a place for one, as the header asks.
+            // SAFETY: the header requires a valid location for one `T`.
             unsafe { self.0.write(result()) };
         }
     }
 }
 
-/// Something of ours that C holds. It is counted, so that it lives as long as a call works with it.
+/// An opaque handle held by C. It is reference-counted, so that the value outlives the calls that use it.
 #[repr(transparent)]
 pub struct Handle<T>(*const T);
 
 impl<T> Handle<T> {
-    /// Gives it to C.
+    /// Transfers ownership of `value` to C.
     pub fn new(value: T) -> Self {
         Self(Arc::into_raw(Arc::new(value)))
     }
 
-    /// What C holds, for a call.
+    /// Returns a new reference to the value; `None` if the handle is NULL.
     pub fn share(&self) -> Option<Arc<T>> {
         if self.0.is_null() {
             return None;
         }
-        // SAFETY: made by `new`, and not freed yet, as the header asks.
+        // SAFETY: created by `new`, and not freed yet, as the header requires.
         unsafe { Arc::increment_strong_count(self.0) };
-        // SAFETY: as above; it was counted for this.
+        // SAFETY: as above; the count was just incremented for this reference.
         Some(unsafe { Arc::from_raw(self.0) })
     }
 
-    /// The same; there must be something.
+    /// Like `share`, but fails if the handle is NULL.
     pub fn required(&self, name: &str) -> Result<Arc<T>, CallError> {
         self.share().ok_or_else(|| CallError::null(name))
     }
 
-    /// Takes it back.
+    /// Takes back C's reference.
     pub fn take(self) -> Option<Arc<T>> {
-        // SAFETY: made by `new`, and freed once.
+        // SAFETY: created by `new`, and freed only once.
         (!self.0.is_null()).then(|| unsafe { Arc::from_raw(self.0) })
     }
 }
 
 /// A structure that C reads.
 pub trait View {
-    /// What its pointers point to.
+    /// Owns the data that the structure's pointers refer to.
     type Owner;
 }
 
-/// Such a structure in the hands of C, or NULL.
+/// A pointer to a `View` owned by C, or NULL.
 #[repr(transparent)]
 pub struct ViewPtr<V>(*const V);
 
@@ -188,57 +187,57 @@ struct OwnedView<V, O> {
 }
 
 impl<V: View> ViewPtr<V> {
-    /// Nothing.
+    /// The NULL pointer.
     pub const NULL: Self = Self(std::ptr::null());
 
-    /// Gives it to C.
+    /// Transfers ownership of the view and its data to C.
     pub fn new(view: V, owner: V::Owner) -> Self {
         Self(Box::into_raw(Box::new(OwnedView { view, owner })).cast_const().cast())
     }
 
-    /// Takes it back, and lets it go.
+    /// Frees the view and its data.
     pub fn free(self) {
         if !self.0.is_null() {
-            // SAFETY: made by `new`, where the view is at the beginning, and freed once.
+            // SAFETY: created by `new`, which puts the view at offset 0, and freed only once.
             drop(unsafe { Box::from_raw(self.0.cast::<OwnedView<V, V::Owner>>().cast_mut()) });
         }
     }
 }
 
-/// What C wants to be told with a result, and what we never look at.
+/// The caller's context pointer, passed back with a result and never dereferenced.
 #[repr(transparent)]
 #[derive(Clone, Copy)]
 pub struct UserData(*mut c_void);
 
-// SAFETY: it is only given back.
+// SAFETY: the pointer is only passed back to C.
 unsafe impl Send for UserData {}
 // SAFETY: as above.
 unsafe impl Sync for UserData {}
 
-/// Memory of the caller, whose length is another argument.
+/// A pointer to the caller's memory, whose length is a separate argument.
 #[repr(transparent)]
 #[derive(Clone, Copy)]
 pub struct Data(*const c_void);
 
-/// The same, with its length.
+/// A pointer to memory, with its length.
 #[derive(Clone, Copy)]
 pub struct RawSlice {
-    /// The first byte.
+    /// Address of the first byte.
     pub start: NonNull<u8>,
-    /// How many.
+    /// Length in bytes.
     pub bytes: usize,
 }
 
-// SAFETY: plain memory; who may touch it when is the header's to say.
+// SAFETY: plain memory; the header specifies who may access it, and when.
 unsafe impl Send for RawSlice {}
 // SAFETY: as above.
 unsafe impl Sync for RawSlice {}
 
 impl Data {
-    /// None.
+    /// The NULL pointer.
     pub const NULL: Self = Self(std::ptr::null());
 
-    /// So many bytes from there.
+    /// Combines the pointer with a length, rejecting impossible ranges.
     pub fn place(self, bytes: usize) -> Result<RawSlice, CallError> {
         let start = NonNull::new(self.0.cast_mut().cast::<u8>());
         let is_valid = bytes <= isize::MAX as usize && self.0.addr().checked_add(bytes).is_some();
@@ -251,7 +250,7 @@ impl Data {
         }
     }
 
-    /// Shows where our memory begins.
+    /// Returns the start of `slice`, for passing to C.
     pub fn of(slice: RawSlice) -> Self {
         Self(slice.start.as_ptr().cast_const().cast())
     }
@@ -269,7 +268,7 @@ mod tests {
         second: usize,
     }
 
-    // SAFETY: numbers.
+    // SAFETY: all fields are integers.
     unsafe impl Options for SampleOptions {}
 
     fn read(struct_size: usize, second: usize) -> Result<(usize, usize), CallError> {

@@ -1,5 +1,5 @@
-//! Uploads in parts, which remember what they have sent.
-#![allow(unsafe_code)] // Functions that C finds by name.
+//! Multipart uploads. The handle records the uploaded parts.
+#![allow(unsafe_code)] // Exports functions to C with `no_mangle`.
 
 use crate::call::{Call, Work, make};
 use crate::client::Client;
@@ -19,11 +19,11 @@ pub struct Upload {
     bucket: String,
     key: String,
     id: String,
-    /// The same, for C.
+    /// `id` as a C string.
     c_id: CString,
-    /// What must hold when it becomes the object.
+    /// Checked when the upload is completed.
     precondition: Precondition,
-    /// By number, with their sizes.
+    /// Uploaded parts and their sizes, by part number.
     parts: Mutex<BTreeMap<u32, (NamedPart, u64)>>,
 }
 
@@ -132,7 +132,7 @@ extern "C" fn tenfour_upload_abort(upload: Handle<Upload>, call: Handle<Call>) -
 
 #[unsafe(no_mangle)]
 extern "C" fn tenfour_upload_id(upload: Handle<Upload>) -> *const c_char {
-    // C holds it, and the text with it.
+    // The string lives as long as C holds the upload.
     upload.share().map_or(std::ptr::null(), |upload| upload.c_id.as_ptr())
 }
 

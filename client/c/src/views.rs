@@ -1,6 +1,6 @@
-//! What C is returned: errors, what is known of an object, listings.
+//! The structures returned to C: errors, object information and listings.
 //!
-//! Invariant: what a structure points to is owned by what lies behind it (`raw::ViewPtr`), in vectors that nobody changes any more.
+//! Invariant: everything that a structure points to is owned by the same allocation (`raw::ViewPtr`), in vectors that are never modified again.
 
 use crate::error::CallError;
 use crate::raw::{View, ViewPtr};
@@ -8,12 +8,12 @@ use std::ffi::{c_char, c_int};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use tenfour_client::native::{Bucket, Entry, ObjectInfo, VersionEntry};
 
-/// Texts that end with a zero byte.
+/// Owns NUL-terminated strings.
 #[derive(Default)]
 pub struct Texts(Vec<Vec<u8>>);
 
 impl Texts {
-    /// Keeps one; where it begins.
+    /// Stores a copy of `text`, and returns a pointer to it.
     pub fn add(&mut self, text: &str) -> *const c_char {
         let mut bytes = Vec::with_capacity(text.len() + 1);
         bytes.extend_from_slice(text.as_bytes());
@@ -23,7 +23,7 @@ impl Texts {
         start
     }
 
-    /// The same; NULL when there is none.
+    /// Like `add`; returns NULL for `None`.
     pub fn add_optional(&mut self, text: Option<&str>) -> *const c_char {
         text.map_or(std::ptr::null(), |text| self.add(text))
     }
@@ -44,7 +44,7 @@ impl View for ErrorView {
     type Owner = Texts;
 }
 
-/// Why a call failed.
+/// Converts an error to a `tenfour_error`.
 pub fn error(problem: &CallError) -> ViewPtr<ErrorView> {
     let mut strings = Texts::default();
     let view = ErrorView {
@@ -58,7 +58,7 @@ pub fn error(problem: &CallError) -> ViewPtr<ErrorView> {
     ViewPtr::new(view, strings)
 }
 
-/// What a function returns: nothing when it went well.
+/// Runs the body of a C function. Returns NULL on success, and converts errors and panics to a `tenfour_error`.
 pub fn returned(call: impl FnOnce() -> Result<(), CallError>) -> ViewPtr<ErrorView> {
     match catch_unwind(AssertUnwindSafe(call)) {
         Ok(Ok(())) => ViewPtr::NULL,
@@ -67,7 +67,7 @@ pub fn returned(call: impl FnOnce() -> Result<(), CallError>) -> ViewPtr<ErrorVi
     }
 }
 
-/// The same of one that cannot fail, and returns something else if it does.
+/// Runs the body of a C function that cannot return an error. Returns `fallback` on a panic.
 pub fn catch_or<T>(fallback: T, call: impl FnOnce() -> T) -> T {
     catch_unwind(AssertUnwindSafe(call)).unwrap_or(fallback)
 }
@@ -97,7 +97,7 @@ impl View for ObjectView {
     type Owner = (Texts, Vec<HeaderView>);
 }
 
-/// An object that was read, or looked at.
+/// Builds the result of a GET or HEAD.
 pub fn object(object: &ObjectInfo, range: (u64, u64), transport: &str) -> ViewPtr<ObjectView> {
     let mut strings = Texts::default();
     let header =
@@ -119,7 +119,7 @@ pub fn object(object: &ObjectInfo, range: (u64, u64), transport: &str) -> ViewPt
     ViewPtr::new(view, (strings, headers))
 }
 
-/// An object that was stored.
+/// Builds the result of a PUT or a completed upload.
 pub fn stored(size: u64, etag: &str, version: Option<&str>, transport: &str) -> ViewPtr<ObjectView> {
     let mut strings = Texts::default();
     let view = ObjectView {
@@ -162,9 +162,9 @@ impl View for ListingView {
     type Owner = (Texts, Vec<EntryView>, Vec<*const EntryView>);
 }
 
-/// What becomes an entry of a listing.
+/// Conversion to a listing entry.
 pub trait ToEntry {
-    /// The entry; its texts are kept there.
+    /// Builds the entry, storing its strings in `strings`.
     fn entry(&self, strings: &mut Texts) -> EntryView;
 }
 
@@ -220,12 +220,12 @@ impl ToEntry for Bucket {
     }
 }
 
-/// Where they begin; NULL when there are none, as some languages take other pointers for ones that they may follow.
+/// Returns NULL for an empty slice, since some languages assume that every non-NULL pointer is valid.
 fn first_or_null<T>(all: &[T]) -> *const T {
     if all.is_empty() { std::ptr::null() } else { all.as_ptr() }
 }
 
-/// A listing, and where the next page begins.
+/// Builds a listing. `next` is the continuation token.
 pub fn listing(items: &[impl ToEntry], next: Option<&str>) -> ViewPtr<ListingView> {
     let mut strings = Texts::default();
     let entries: Vec<EntryView> = items.iter().map(|entry| entry.entry(&mut strings)).collect();
@@ -242,9 +242,9 @@ fn milliseconds(unix_ms: u64) -> i64 {
     i64::try_from(unix_ms).unwrap_or(i64::MAX)
 }
 
-/// What C frees.
+/// The functions with which C frees results.
 mod freed {
-    #![allow(unsafe_code)] // Functions that C finds by name.
+    #![allow(unsafe_code)] // Exports functions to C with `no_mangle`.
 
     use super::{ErrorView, ListingView, ObjectView, ViewPtr, catch_or};
 

@@ -1,7 +1,6 @@
-//! libtenfour as it was just built, and what stands on it: the examples for C, C++ and Go, and what they do with wrong arguments, against a cluster.
+//! Tests the freshly built libtenfour against a cluster: the C, C++ and Go examples, and their handling of invalid arguments.
 //!
-//! The checks themselves are Python (`client/tests/check_sdks.py`). Cargo builds the library for this test, beside it; the program `tenfour` is
-//! built for the tests of `cli`, which any `cargo test --workspace` builds too.
+//! The checks are in Python (`client/tests/check_sdks.py`). Cargo builds the library next to this test; the `tenfour` binary is built for the tests of `cli`, and so by any `cargo test --workspace`.
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
 
 use std::path::Path;

@@ -1,4 +1,4 @@
-//! Calls of a client, and the ways that objects take into and out of memory of Python. How they are waited for is in `waiting`.
+//! A client's calls, and the transfer of object data to and from Python memory. See `waiting` for how calls block.
 
 use crate::errors;
 use crate::memory::{Memory, PythonMemory, readable_slice, writable_slice};
@@ -16,39 +16,39 @@ use tenfour_client::native::{
 };
 use tokio::runtime::{Builder, Handle, Runtime};
 
-/// What is read at once of an object whose size is not known: most objects are smaller, and are there after one round trip.
+/// Size of the first read of an object of unknown size. Most objects are smaller, and so take one round trip.
 pub const INITIAL_READ_BYTES: usize = 64 << 10;
-/// An object that was replaced while it was read is read again so often.
+/// Maximum number of retries when an object is replaced while it is being read.
 const REPLACED_RETRIES_MAX: u32 = 5;
-/// Tries to read an object that is read in pieces.
+/// The attempt numbers of a chunked read.
 pub const READ_ATTEMPTS: RangeInclusive<u32> = 0..=REPLACED_RETRIES_MAX;
-/// Most bytes of one GET; more are several.
+/// Maximum size of one GET; larger reads are split.
 const GET_BYTES_MAX: usize = 1 << 30;
-/// The code of a refusal that is this client's own.
+/// Error code that the client itself generates for a buffer that is too small.
 pub const TOO_SMALL: &str = "BufferTooSmall";
 
-/// What a client is made of.
+/// A client's connection, runtime and registration cache.
 pub struct ClientCore {
     pub client: Client,
     registrations: Arc<RegistrationCache>,
-    /// Smaller objects are copied, over a device too: to register them costs more.
+    /// Smaller objects are copied even over an RDMA device, since registering them costs more.
     zero_copy_from: usize,
-    /// Larger objects are stored in parts.
+    /// Larger objects are stored with a multipart upload.
     part_bytes: usize,
-    /// Of those that are copied.
+    /// Bytes copied by this layer, in addition to the SDK's copies.
     copied_bytes: AtomicU64,
     runtime_handle: Handle,
-    /// Until it is ended.
+    /// `None` after shutdown.
     runtime: Option<Runtime>,
 }
 
-/// Memory that a call is about to work in.
+/// Memory that is ready for use by a call.
 pub enum Destination {
     Host(PythonMemory),
     Device(DeviceRegion),
 }
 
-/// Which bytes of which object.
+/// An object and a byte range to read.
 pub struct ReadRequest<'a> {
     pub bucket: &'a str,
     pub key: &'a str,
@@ -67,14 +67,14 @@ impl ReadRequest<'_> {
         GetOptions { range, conditions: Conditions { matches, ..Conditions::default() }, if_range: None }
     }
 
-    /// Whether a piece could not be read because the object was replaced since the first, and all is to be read again.
+    /// Returns whether a chunk failed because the object was replaced since the first chunk, and the read should restart.
     pub fn is_replaced(&self, error: &Error, attempt: u32) -> bool {
         error.code() == Some("PreconditionFailed") && self.etag.is_none() && attempt < REPLACED_RETRIES_MAX
     }
 }
 
 impl ClientCore {
-    /// Connects; waits without Python's lock.
+    /// Connects, with the GIL released.
     pub fn connect(
         py: Python<'_>,
         config: ClientConfig,
@@ -104,7 +104,7 @@ impl ClientCore {
         Ok(Self { client, registrations, zero_copy_from, part_bytes, copied_bytes, runtime_handle, runtime })
     }
 
-    /// Waits for a call.
+    /// Blocks on a call, and raises its error as a Python exception.
     pub fn wait<T: Send, C: Future<Output = Result<T, Error>>>(
         &self,
         py: Python<'_>,
@@ -113,7 +113,7 @@ impl ClientCore {
         self.wait_for_result(py, call)?.map_err(|error| errors::raise(py, &error))
     }
 
-    /// The same; an error of the call is the caller's to judge. What is raised is the interruption.
+    /// Like `wait`, but returns the call's error to the caller. Only an interruption is raised.
     pub fn wait_for_result<T: Send, C: Future<Output = Result<T, Error>>>(
         &self,
         py: Python<'_>,
@@ -122,8 +122,7 @@ impl ClientCore {
         wait_on(py, &self.runtime_handle, call)
     }
 
-    /// The same for a call that writes into memory of the caller: when it is interrupted, the connection ends with it, so that nobody
-    /// writes there any more when the caller goes on. Other calls that run make a new one.
+    /// Like `wait_for_result`, for a call that writes into the caller's memory. An interruption closes the connection, so that nothing writes to the memory after the caller resumes. Other calls in flight reconnect.
     pub fn wait_or_disconnect<T: Send, C: Future<Output = Result<T, Error>>>(
         &self,
         py: Python<'_>,
@@ -134,7 +133,7 @@ impl ClientCore {
         })
     }
 
-    /// Asks the GPU's driver about memory that is said to be a device's, and waits until it is ready.
+    /// Validates device memory with the GPU driver, and waits until it is ready. Host memory is returned unchanged.
     pub fn resolve_memory(&self, py: Python<'_>, memory: Memory) -> PyResult<Destination> {
         match memory {
             Memory::Host(memory) => Ok(Destination::Host(memory)),
@@ -145,7 +144,7 @@ impl ClientCore {
         }
     }
 
-    /// Stores an object; says what the version is called, too, where the bucket keeps versions.
+    /// Stores an object. Also returns its version id, if the bucket is versioned.
     pub fn put(
         &self,
         py: Python<'_>,
@@ -167,7 +166,7 @@ impl ClientCore {
             body.store(&self.client, (bucket, key), options).await
         });
         if stored.is_err() {
-            // The first error tells more than what this one may say; an interruption ends this too.
+            // Ignore an error from the abort: the original error is more useful. The abort can be interrupted too.
             drop(self.wait_for_result(py, || upload.abort())?);
         }
         stored
@@ -188,7 +187,7 @@ impl ClientCore {
         readable_slice(&region, offset..offset + bytes)
     }
 
-    /// The first bytes of what is wanted, at the beginning of a buffer, and what object it is.
+    /// Reads up to `INITIAL_READ_BYTES` of the requested range into a new buffer, and returns it with the object's metadata.
     pub async fn read_first(&self, request: &ReadRequest<'_>) -> Result<(Buffer, ObjectRead), Error> {
         let ReadRequest { bucket, key, start, stop, etag } = *request;
         let end = start.saturating_add(INITIAL_READ_BYTES as u64);
@@ -201,7 +200,7 @@ impl ClientCore {
                 self.record_copy(got.bytes);
                 Ok((buffer, got.into()))
             }
-            // Of an empty object no range can be had.
+            // Any range of an empty object is invalid.
             (Err(Error::Refused(rejection)), Some(buffer))
                 if rejection.code == "InvalidRange" && start == 0 =>
             {
@@ -217,7 +216,7 @@ impl ClientCore {
         }
     }
 
-    /// Reads bytes of an object from `start` into a part of a region, all of it.
+    /// Fills the whole of `part` of `region` with the object's bytes from `request.start`.
     pub async fn fill(
         &self,
         request: &ReadRequest<'_>,
@@ -240,7 +239,7 @@ impl ClientCore {
         Ok(last)
     }
 
-    /// Reads what is wanted to the beginning of memory of the caller.
+    /// Reads the requested range into the start of the caller's memory.
     pub async fn read_into(
         &self,
         request: &ReadRequest<'_>,
@@ -255,7 +254,7 @@ impl ClientCore {
             }
         };
         match read {
-            // What the gateway says of a range that does not fit, among other things.
+            // One cause of `InvalidRequest` is a range that does not fit in the buffer.
             Err(Error::Refused(error)) if error.code == "InvalidRequest" => {
                 let head = self.client.head_object(request.bucket, request.key, &request.options()).await?;
                 let bytes = head.range.1.saturating_sub(head.range.0);
@@ -298,7 +297,7 @@ impl ClientCore {
         self.client.get_object(request.bucket, request.key, into, &request.options()).await
     }
 
-    /// Into more memory than one GET fills.
+    /// Reads into memory larger than `GET_BYTES_MAX`, restarting if the object is replaced.
     async fn read_large(
         &self,
         request: &ReadRequest<'_>,
@@ -314,7 +313,7 @@ impl ClientCore {
         Err(Error::Broken)
     }
 
-    /// The same, of the version that is there now.
+    /// One attempt of `read_large`, pinned to the current version by its ETag.
     async fn read_version(
         &self,
         request: &ReadRequest<'_>,
@@ -331,7 +330,7 @@ impl ClientCore {
         Ok((count, ObjectRead { object: head.object, range: head.range, served: head.served }))
     }
 
-    /// Whether an RDMA device carries calls now.
+    /// Returns whether the current transport is an RDMA device.
     async fn uses_rdma_device(&self) -> Result<bool, Error> {
         Ok(self.client.transport().await? == "verbs")
     }
@@ -340,7 +339,7 @@ impl ClientCore {
         self.copied_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
     }
 
-    /// What became of memory of Python, by name.
+    /// Returns the named counters of copies and registrations of Python memory.
     pub fn counters(&self) -> [(&'static str, u64); 5] {
         let counters = self.client.host_memory_counters();
         [
@@ -352,12 +351,12 @@ impl ClientCore {
         ]
     }
 
-    /// Lets go of memory that is kept registered.
+    /// Releases the cached memory registrations.
     pub fn release_registrations(&self) {
         self.registrations.clear();
     }
 
-    /// Ends the connection in order, and the threads. Waits.
+    /// Closes the connection gracefully and stops the threads. Blocks.
     pub fn close(mut self) {
         let shutdown = self.shutdown();
         drop(self);
@@ -373,15 +372,15 @@ impl ClientCore {
 }
 
 impl Drop for ClientCore {
-    /// Whoever drops it last may hold Python's lock, and has other things to do than to wait.
+    /// Shuts down on a separate thread, since the dropping thread may hold the GIL and must not block.
     fn drop(&mut self) {
         let Some(shutdown) = self.shutdown() else { return };
-        // Not spawned: it is dropped, and the gateway learns of it from the socket.
+        // If spawning fails, the client is simply dropped, and the gateway sees the socket close.
         drop(std::thread::Builder::new().name("tenfour-end".to_owned()).spawn(|| shutdown.run()));
     }
 }
 
-/// An object, and which of its bytes were read.
+/// An object's metadata, and the range that was read.
 pub struct ObjectRead {
     pub object: ObjectInfo,
     pub range: (u64, u64),
@@ -389,7 +388,7 @@ pub struct ObjectRead {
 }
 
 impl ObjectRead {
-    /// How many.
+    /// Returns the number of bytes read.
     pub fn bytes(&self) -> usize {
         usize::try_from(self.range.1.saturating_sub(self.range.0)).unwrap_or(usize::MAX)
     }

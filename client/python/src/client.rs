@@ -1,4 +1,4 @@
-//! `tenfour._native.NativeClient`: arguments in, plain values out. `python/tenfour` gives them names.
+//! `tenfour._native.NativeClient`: takes plain arguments and returns tuples, which `python/tenfour` wraps in named types.
 
 use crate::calls::{ClientCore, INITIAL_READ_BYTES, ObjectRead, READ_ATTEMPTS, ReadRequest, TOO_SMALL};
 use crate::errors;
@@ -17,28 +17,27 @@ use tenfour_client::native::{
 use tenfour_types::limits::{PART_BYTES_MIN, PUT_BYTES_MAX};
 use tenfour_types::native::VersionSelector;
 
-/// What is known of an object: size, ETag, milliseconds since 1970, headers, the range that was read, what carried it to the gateway and
-/// to the nodes.
+/// Size, ETag, modification time (Unix ms), headers, the range that was read, the transport to the gateway, and the transport to the nodes.
 type ObjectInfoTuple = (u64, String, u64, Vec<(String, String)>, (u64, u64), String, String);
-/// Objects (key, size, ETag, milliseconds since 1970), common prefixes, and where to go on.
+/// Objects (key, size, ETag, modification time in Unix ms), common prefixes, and the continuation token.
 type Page = (Vec<(String, u64, String, u64)>, Vec<String>, Option<String>);
-/// A version: its id, whether it is the latest, whether it is a delete marker, size, ETag, milliseconds since 1970.
+/// Version id, whether it is the latest, whether it is a delete marker, size, ETag, and modification time (Unix ms).
 type Version = (String, bool, bool, u64, String, u64);
-/// Keys with a version each, or common prefixes with none, and where to go on.
+/// Entries (a key with a version, or a common prefix without one), and the continuation token.
 type VersionPage = (Vec<(String, Option<Version>)>, Option<String>);
 
-/// One client; its methods may be called from any number of threads at once.
+/// A client. Its methods may be called concurrently from any number of threads.
 #[pyclass(frozen, module = "tenfour._native")]
 pub struct NativeClient {
     calls: Mutex<Option<Arc<ClientCore>>>,
-    /// A child after a fork has the memory, but none of the threads.
+    /// Id of the creating process, to detect forks: a child inherits the memory, but none of the threads.
     process: u32,
 }
 
 #[pymethods]
 impl NativeClient {
     #[new]
-    #[allow(clippy::too_many_arguments)] // Python's keywords are its own: this is called by one class.
+    #[allow(clippy::too_many_arguments)] // Only the Python wrapper class calls this, and it provides the keyword arguments.
     fn new(
         py: Python<'_>,
         endpoints: Vec<String>,
@@ -87,7 +86,7 @@ impl NativeClient {
         Ok(Self { calls: Mutex::new(Some(Arc::new(calls))), process: std::process::id() })
     }
 
-    /// Stores memory as an object: its ETag, what carried it, and what the version is called.
+    /// Stores a buffer as an object. Returns the ETag, the two transports used, and the version id.
     #[allow(clippy::too_many_arguments)] // As above.
     fn put(
         &self,
@@ -126,7 +125,7 @@ impl NativeClient {
         Ok((stored.etag.to_string(), stored.served.carrier, stored.served.fabric, version))
     }
 
-    /// Reads an object, or a range of it, as new `bytes`.
+    /// Reads an object, or a range of it, into new `bytes`.
     #[allow(clippy::too_many_arguments)] // As above.
     fn get(
         &self,
@@ -157,7 +156,7 @@ impl NativeClient {
             let rest_from = start + first.len() as u64;
             let rest = ReadRequest { start: rest_from, stop: None, etag: Some(read.object.etag), ..request };
             let filled = calls.wait_for_result(py, || calls.fill(&rest, &region, first.len()..count));
-            // A device takes its time to let go.
+            // Deregistering memory from a device is slow, so release the GIL.
             py.detach(move || drop(region));
             match filled? {
                 Ok(_) => return Ok((bytes, info(ObjectRead { range: (start, end), ..read }))),
@@ -168,7 +167,7 @@ impl NativeClient {
         Err(errors::raise(py, &Error::Broken))
     }
 
-    /// The first bytes of an object, all of it if it is small, and what it is.
+    /// Returns an object's first bytes (all of them if it is small) and its metadata.
     fn first(
         &self,
         py: Python<'_>,
@@ -184,7 +183,7 @@ impl NativeClient {
         Ok((PyBytes::new(py, first).unbind(), info(read)))
     }
 
-    /// Reads an object, or a range of it, to the beginning of a buffer: how many bytes.
+    /// Reads an object, or a range of it, into the start of `buffer`. Returns the byte count and the metadata.
     #[allow(clippy::too_many_arguments)] // As above.
     fn get_into(
         &self,
@@ -210,7 +209,7 @@ impl NativeClient {
         }
     }
 
-    /// What is known of an object.
+    /// Returns an object's metadata.
     fn head(
         &self,
         py: Python<'_>,
@@ -225,7 +224,7 @@ impl NativeClient {
         Ok(info(ObjectRead { object: head.object, range: head.range, served: head.served }))
     }
 
-    /// Removes an object, or one version for ever: which delete marker stands for it, or which version that was, and whether it is a marker.
+    /// Deletes an object, or permanently deletes one version. Returns the id of the new delete marker or the deleted version, and whether it is a delete marker.
     fn delete(
         &self,
         py: Python<'_>,
@@ -244,7 +243,7 @@ impl NativeClient {
         Ok((deleted.version_id, deleted.is_marker))
     }
 
-    /// Keys in order, at most so many, from the beginning, after a key, or from where an earlier listing ended.
+    /// Lists up to `most` keys in order, from the start, after a key, or from a continuation token.
     #[allow(clippy::too_many_arguments)] // As above.
     fn list(
         &self,
@@ -271,8 +270,7 @@ impl NativeClient {
         Ok((objects, prefixes, listed.next))
     }
 
-    /// Versions and delete markers, the newest of a key first: at most so many, from the beginning, after a key, or from where an earlier
-    /// listing ended.
+    /// Like `list`, for versions and delete markers. A key's newest version comes first.
     #[allow(clippy::too_many_arguments)] // As above.
     fn list_versions(
         &self,
@@ -296,53 +294,53 @@ impl NativeClient {
         Ok((listed.entries.into_iter().map(to_tuple).collect(), listed.next))
     }
 
-    /// Creates a bucket, if the user does not have it already.
+    /// Creates a bucket; succeeds if the user already owns it.
     fn create_bucket(&self, py: Python<'_>, bucket: &str) -> PyResult<()> {
         let calls = self.calls(py)?;
         calls.wait(py, || calls.client.create_bucket(bucket))
     }
 
-    /// Removes a bucket without objects.
+    /// Deletes an empty bucket.
     fn delete_bucket(&self, py: Python<'_>, bucket: &str) -> PyResult<()> {
         let calls = self.calls(py)?;
         calls.wait(py, || calls.client.delete_bucket(bucket))
     }
 
-    /// Names, and milliseconds since 1970.
+    /// Returns bucket names with their creation times (Unix ms).
     fn list_buckets(&self, py: Python<'_>) -> PyResult<Vec<(String, u64)>> {
         let calls = self.calls(py)?;
         let buckets = calls.wait(py, || calls.client.list_buckets())?;
         Ok(buckets.into_iter().map(|bucket| (bucket.name, bucket.created_ms)).collect())
     }
 
-    /// What carries calls now.
+    /// Returns the name of the current transport.
     fn transport(&self, py: Python<'_>) -> PyResult<String> {
         let calls = self.calls(py)?;
         calls.wait(py, || calls.client.transport())
     }
 
-    /// What became of memory of Python.
+    /// Returns the counters of copies and registrations of Python memory.
     fn counters(&self, py: Python<'_>) -> PyResult<Vec<(&'static str, u64)>> {
         Ok(self.calls(py)?.counters().into())
     }
 
-    /// Lets go of memory that is kept registered.
+    /// Releases the cached memory registrations.
     fn release_registrations(&self, py: Python<'_>) -> PyResult<()> {
         let calls = self.calls(py)?;
         py.detach(|| calls.release_registrations());
         Ok(())
     }
 
-    /// In a child after a fork: the descriptors that it has to close, once.
+    /// In a forked child, abandons the client and returns the descriptors that the child must close. Later calls return none.
     fn left_to_parent(&self) -> Vec<RawFd> {
         let calls = self.calls.try_lock().and_then(|mut calls| calls.take());
         let lifelines = calls.as_ref().map_or_else(Vec::new, |calls| calls.client.lifelines());
-        // Its threads are the parent's: it cannot be ended here.
+        // The threads belong to the parent, so the child cannot shut the client down.
         std::mem::forget(calls);
         lifelines
     }
 
-    /// Ends the connection; calls that run go on to their end.
+    /// Closes the connection. Calls in flight run to completion.
     fn close(&self, py: Python<'_>) {
         if self.is_forked() {
             return;
@@ -369,7 +367,7 @@ impl NativeClient {
 }
 
 impl Drop for NativeClient {
-    /// In a child after a fork nothing can be ended.
+    /// Leaks the client in a forked child, which cannot shut it down.
     fn drop(&mut self) {
         if self.is_forked() {
             std::mem::forget(self.calls.get_mut().take());
@@ -377,7 +375,7 @@ impl Drop for NativeClient {
     }
 }
 
-/// A bucket as a call names it that is of one version.
+/// Appends the version selector, if any, to the bucket name.
 fn versioned_bucket(bucket: &str, version: Option<&str>) -> String {
     version.map_or(VersionSelector::None, VersionSelector::Id).append_to(bucket)
 }

@@ -1,16 +1,16 @@
-//! The SDK's errors as Python's exceptions. The classes are Python's own: `python/tenfour/errors.py`.
+//! Converts SDK errors to the Python exceptions defined in `python/tenfour/errors.py`.
 
 use pyo3::prelude::{PyAnyMethods, PyErr, PyResult, Python};
 use tenfour_client::ClientError;
 use tenfour_client::native::Error;
 use tenfour_rdma::LeaseError;
 
-/// The exception for an error.
+/// Converts an SDK error to an exception.
 pub fn raise(py: Python<'_>, error: &Error) -> PyErr {
     exception(py, class_of(error), &error.to_string(), error.code(), error.is_retryable())
 }
 
-/// An exception of `tenfour.errors`, by its name.
+/// Creates an exception of the named class in `tenfour.errors`.
 pub fn exception(py: Python<'_>, class: &str, text: &str, code: Option<&str>, is_retryable: bool) -> PyErr {
     let make = || -> PyResult<PyErr> {
         let class = py.import("tenfour.errors")?.getattr(class)?;
@@ -39,7 +39,7 @@ fn class_of(error: &Error) -> &'static str {
     }
 }
 
-/// S3's codes, as `api/ops/src/rejection.rs` makes them.
+/// Maps the gateway's S3 error codes to exception classes.
 fn class_of_code(code: &str) -> &'static str {
     match code {
         "NoSuchKey" | "NoSuchVersion" | "NoSuchBucket" | "NoSuchUpload" | "NotFound" => "NotFound",
@@ -52,7 +52,7 @@ fn class_of_code(code: &str) -> &'static str {
         "PreconditionFailed" => "PreconditionFailed",
         "SlowDown" | "ServiceUnavailable" | "OperationAborted" | "RequestTimeout" => "Busy",
         "XAmzContentSHA256Mismatch" => "Corrupt",
-        // Of a call that changes nothing; of others the SDK says that the outcome is unknown.
+        // Only for read-only calls; for others the SDK reports an unknown outcome.
         "InternalError" | "InsufficientStorage" => "Error",
         _ => "InvalidRequest",
     }

@@ -1,10 +1,8 @@
-//! tenfour for Python, the compiled half: the SDK's client with Python's buffers, its exceptions and its threads.
+//! The compiled part of the Python package: adapts the SDK's client to Python's buffers, exceptions and threads.
 //!
-//! `python/tenfour` is what users see: names, types, defaults, NumPy. Nothing here knows NumPy: an array is memory with the buffer
-//! protocol, like any other. What calls do, and what is sent again, is the SDK's business (`tenfour_client::native`).
+//! `python/tenfour` is the public API: names, types, defaults and NumPy support. This crate does not know NumPy; an array is just an object with the buffer protocol. The semantics of calls and retries are the SDK's (`tenfour_client::native`).
 //!
-//! Invariant: no thread holds Python's lock while it waits for anything but that lock; and memory of a Python object is held, by an export
-//! of its buffer, until no transfer can touch it any more (`memory`).
+//! Invariants: no thread blocks while holding the GIL. A Python object's memory is pinned, by a buffer export, until no transfer can access it any more (`memory`).
 
 mod calls;
 mod client;
@@ -19,7 +17,7 @@ use pyo3::prelude::{PyResult, pyfunction, pymodule};
 use tenfour_rdma::Provider;
 use tenfour_types::TimeScale;
 
-/// Multiplies every timeout of this process, for machines that are slow.
+/// Multiplies every timeout in this process by `factor`, for slow machines.
 #[pyfunction]
 fn set_timeout_scale(factor: f64) -> PyResult<()> {
     let scale = TimeScale::try_from(factor).map_err(|error| PyValueError::new_err(error.to_string()))?;
@@ -27,7 +25,7 @@ fn set_timeout_scale(factor: f64) -> PyResult<()> {
     Ok(())
 }
 
-/// What this build knows to carry calls, each with the reason why this machine cannot use it, if it cannot.
+/// Returns the transports, each with the reason why it is unavailable on this machine, if it is.
 #[pyfunction]
 fn transports() -> Vec<(String, Option<String>)> {
     let describe = |provider: Provider| {

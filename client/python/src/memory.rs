@@ -1,14 +1,11 @@
-//! Memory of Python objects, as the SDK takes it.
+//! Exposes the memory of Python objects to the SDK.
 //!
-//! An object is held by a `memoryview` of our own: while that lives, its exporter neither frees nor moves nor resizes the memory. The view
-//! can be dropped on any thread, and nothing waits for it there: on a thread of Python's it goes when that thread next has Python's lock, on
-//! others, which never have, when one of the runtime got it for that.
+//! Each object is pinned by a private `memoryview`: while that lives, the exporter cannot free, move or resize the memory. Dropping the view never blocks, on any thread. On a Python thread, it is released when that thread next holds the GIL; other threads hand it to a runtime thread that acquires the GIL.
 //!
-//! What it does not do: keep other Python threads from touching the memory during a call. As with `socket.recv_into`, whoever does gets
-//! bytes that are anything: a PUT of them is refused by its digest, a GET of them raises.
+//! This does not stop other Python threads from accessing the memory during a call. As with `socket.recv_into`, the bytes are then unspecified: a PUT fails its digest check, and a GET raises.
 //!
-//! Invariant: the memory that is described is that of the view, which lives as long as the description.
-#![allow(unsafe_code)] // Memory comes from Python as a pointer and a length.
+//! Invariant: the described memory is the view's, and the view lives as long as the description.
+#![allow(unsafe_code)] // Python passes memory as a pointer and a length.
 
 mod cuda;
 
@@ -24,27 +21,27 @@ use std::ptr::NonNull;
 use tenfour_client::native::{Buffer, CudaMemory, Error, Frozen, HostMemory, HostRegion};
 use tokio::runtime::Handle;
 
-/// Memory of an object, wherever it lies.
+/// A Python object's memory, on the host or on a GPU.
 pub enum Memory {
     Host(PythonMemory),
     Device(CudaArray),
 }
 
 impl Memory {
-    /// That of an object with the buffer protocol, or of an array on a CUDA device.
+    /// Accepts an object with the buffer protocol, or an array on a CUDA device.
     pub fn from_object(object: &Bound<'_, PyAny>) -> PyResult<Self> {
-        // SAFETY: it only looks at the type of a live object.
+        // SAFETY: only inspects the type of a live object.
         let has_buffer = unsafe { ffi::PyObject_CheckBuffer(object.as_ptr()) } != 0;
         let array = if has_buffer { None } else { CudaArray::from_object(object)? };
         match array {
-            // Nothing lies anywhere.
+            // An empty array has no device memory.
             Some(array) if array.bytes() == 0 => Ok(Self::Host(PythonMemory::empty())),
             Some(array) => Ok(Self::Device(array)),
             None => PythonMemory::from_object(object).map(Self::Host),
         }
     }
 
-    /// The same, for writing.
+    /// Like `from_object`, but fails if the memory is read-only.
     pub fn writable(object: &Bound<'_, PyAny>) -> PyResult<Self> {
         let memory = Self::from_object(object)?;
         let is_writable = match &memory {
@@ -58,10 +55,10 @@ impl Memory {
     }
 }
 
-/// An object that is let go of on any thread.
+/// A Python object reference that may be dropped on any thread.
 struct Owner(Option<Py<PyAny>>);
 
-/// The memory of an object, and the object.
+/// Host memory, with the Python object that keeps it alive.
 pub struct PythonMemory {
     start: NonNull<u8>,
     bytes: usize,
@@ -69,12 +66,12 @@ pub struct PythonMemory {
     _owner: Owner,
 }
 
-// SAFETY: plain memory, on every thread; the owner is reference-counted under Python's lock wherever it is dropped.
+// SAFETY: plain memory, valid on every thread; the owner's reference count changes only under the GIL, wherever it is dropped.
 unsafe impl Send for PythonMemory {}
-// SAFETY: as above; it gives out nothing but the address.
+// SAFETY: as above; only the address is exposed.
 unsafe impl Sync for PythonMemory {}
 
-// SAFETY: the exporter of a buffer keeps its memory where it is while a view of it lives; `owner` is one, or the bytes themselves.
+// SAFETY: a buffer's exporter keeps the memory in place while a view of it lives; `_owner` is such a view, or the `bytes` object itself.
 unsafe impl HostMemory for PythonMemory {
     fn start(&self) -> NonNull<u8> {
         self.start
@@ -94,12 +91,12 @@ impl PythonMemory {
         Self { start: NonNull::dangling(), bytes: 0, is_writable: true, _owner: Owner(None) }
     }
 
-    /// That of any object with the buffer protocol whose memory is in one piece, in the order in which it lies there.
+    /// Accepts any contiguous object with the buffer protocol. The bytes are used in memory order.
     pub fn from_object(object: &Bound<'_, PyAny>) -> PyResult<Self> {
         let py = object.py();
         let view = PyMemoryView::from(object).map_err(|error| not_a_buffer(object, error))?;
         let view = match view.getattr("ndim")?.extract::<usize>()? {
-            // A scalar: pyo3 wants a shape.
+            // A scalar has no shape, which pyo3 requires.
             0 => view.call_method1("cast", ("B",))?,
             _ => view.into_any(),
         };
@@ -120,16 +117,15 @@ impl PythonMemory {
         Ok(described)
     }
 
-    /// That of new `bytes`, zeroed, which nobody may see before it is filled.
+    /// Creates a zeroed `bytes` object, which must not be exposed to Python before it is filled.
     pub fn new_bytes(py: Python<'_>, bytes: usize) -> PyResult<(Py<PyBytes>, Self)> {
         let count = ffi::Py_ssize_t::try_from(bytes)
             .map_err(|_| PyMemoryError::new_err(format!("failed to allocate {bytes} bytes")))?;
-        // SAFETY: it makes a `bytes` object, or says why not.
+        // SAFETY: returns a new `bytes` object, or NULL with an exception set.
         let object = unsafe {
             Bound::from_owned_ptr_or_err(py, ffi::PyBytes_FromStringAndSize(std::ptr::null(), count))?
         };
-        // SAFETY: a live `bytes` object. That it may be written to as long as nobody else has seen it is Python's own rule
-        // (PyBytes_FromStringAndSize).
+        // SAFETY: a live `bytes` object. Python allows writing to it until it is shared (PyBytes_FromStringAndSize).
         let start = unsafe { ffi::PyBytes_AsString(object.as_ptr()) };
         let memory = Self {
             start: NonNull::new(start.cast()).unwrap_or(NonNull::dangling()),
@@ -138,7 +134,7 @@ impl PythonMemory {
             _owner: Owner(Some(object.clone().unbind())),
         };
         py.detach(|| {
-            // SAFETY: so many bytes begin there, which nobody else has seen.
+            // SAFETY: the object has `bytes` bytes at this address, and is not shared yet.
             unsafe { memory.start().as_ptr().write_bytes(0, bytes) }
         });
         Ok((object.cast_into::<PyBytes>()?.unbind(), memory))
@@ -147,13 +143,13 @@ impl PythonMemory {
 
 impl Drop for Owner {
     fn drop(&mut self) {
-        // SAFETY: it only looks whether Python knows this thread.
+        // SAFETY: only checks whether this thread has a Python thread state.
         let is_foreign_thread = unsafe { ffi::PyGILState_GetThisThreadState() }.is_null();
         if let Ok(runtime) = Handle::try_current()
             && is_foreign_thread
             && let Some(owner) = self.0.take()
         {
-            // No Python to attach to: it has ended, and the object with it.
+            // Attaching fails only if the interpreter has exited, and the object with it.
             drop(runtime.spawn_blocking(move || Python::try_attach(move |_| drop(owner))));
         }
     }
@@ -169,14 +165,13 @@ fn not_a_buffer(object: &Bound<'_, PyAny>, error: PyErr) -> PyErr {
     ))
 }
 
-/// A part of adopted memory to read into.
+/// Returns a range of adopted memory as the destination of a read.
 pub fn writable_slice(region: &HostRegion, range: Range<usize>) -> Result<Buffer, Error> {
-    // SAFETY: Python cannot promise that no other thread touches an object; the contract foresees that: its bytes are then anything.
-    // They are hashed, copied and compared, and no decision about memory is made by them.
+    // SAFETY: Python cannot guarantee that no other thread accesses the object. The contract allows that, and leaves the bytes unspecified: they are only hashed, copied and compared, and memory safety does not depend on them.
     unsafe { region.buffer(range) }.ok_or(Error::Buffer("the range is outside the buffer"))
 }
 
-/// A part of adopted memory to send.
+/// Returns a range of adopted memory as the source of a write.
 pub fn readable_slice(region: &HostRegion, range: Range<usize>) -> Result<Frozen, Error> {
     // SAFETY: as above.
     unsafe { region.frozen(range) }.ok_or(Error::Buffer("the range is outside the buffer"))

@@ -1,8 +1,6 @@
-//! Objects that are stored in parts, because one PUT does not take them or the user wants to send less again when a connection breaks.
+//! Multipart uploads, for objects too large for one PUT, or to resend less after a broken connection.
 //!
-//! Invariant: an upload that does not become an object is aborted before the caller goes on, who may be about to end the process. What is
-//! left behind when no gateway answers for [`ABORT_TIMEOUT`], or when the process is killed, is any S3 client's to abort. No upload is given up
-//! because a gateway restarts: each of its calls is made again for as long as the client has patience.
+//! Invariant: a failed upload is aborted before the call returns, since the caller may be about to exit. If no gateway responds within [`ABORT_TIMEOUT`], or the process is killed, the upload remains, and any S3 client can abort it. A gateway restart does not fail an upload: each of its calls is retried until the client's retry timeout.
 
 use std::sync::OnceLock;
 use std::time::Duration;
@@ -13,12 +11,12 @@ use tenfour_types::Scaled as _;
 use tenfour_types::limits::PARTS_MAX;
 use tokio::time::{sleep, timeout};
 
-/// An upload is tried to be aborted for so long: a gateway may be started again meanwhile.
+/// How long an abort is retried, so that it can outlast a gateway restart.
 const ABORT_TIMEOUT: Duration = Duration::from_secs(10);
-/// Between two of those tries.
+/// Delay between attempts to abort.
 const ABORT_RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// What is stored, wherever it lies.
+/// The data to store, in host or GPU memory.
 pub enum Body {
     Host(Frozen),
     Device(DeviceRegion),
@@ -32,7 +30,7 @@ impl Body {
         }
     }
 
-    /// Stores all of it at once.
+    /// Stores the body with a single PUT.
     pub async fn store(
         &self,
         client: &Client,
@@ -46,12 +44,12 @@ impl Body {
     }
 }
 
-/// An object on its way in parts, if it goes in parts.
+/// A multipart upload, which is created only if `store` is called.
 pub struct Upload<'a> {
     client: &'a Client,
     bucket: &'a str,
     key: &'a str,
-    /// When it has begun.
+    /// Set once the upload has been created.
     id: OnceLock<String>,
 }
 
@@ -60,7 +58,7 @@ impl<'a> Upload<'a> {
         Self { client, bucket, key, id: OnceLock::new() }
     }
 
-    /// Stores an object in parts of at least so many bytes.
+    /// Stores an object in parts of at least `part_bytes`.
     pub async fn store(
         &self,
         body: &Body,
@@ -70,7 +68,7 @@ impl<'a> Upload<'a> {
         let Self { client, bucket, key, .. } = *self;
         let parts = self.store_parts(body, options, part_bytes.max(body.len().div_ceil(PARTS_MAX as usize)));
         let parts = parts.await.map_err(|error| match error {
-            // Of a part, or of the upload: the object is as it was.
+            // Only a part or the upload is in doubt; the object itself is unchanged.
             Error::OutcomeUnknown => Error::Broken,
             error => error,
         })?;
@@ -114,7 +112,7 @@ impl<'a> Upload<'a> {
         Ok(parts)
     }
 
-    /// Lets go of the parts of an upload that was given up.
+    /// Aborts the upload, if it was created, to free its parts.
     pub async fn abort(&self) -> Result<(), Error> {
         let Some(id) = self.id.get() else { return Ok(()) };
         let aborting = async {

@@ -1,10 +1,8 @@
-//! Memory that was registered with an RDMA device on the way, kept for the next call with the same memory.
+//! Caches RDMA memory registrations for later calls with the same memory.
 //!
-//! What is kept is held: an entry has an export of its object, so that the address cannot come to mean other memory. That is why it is
-//! bounded three ways: in bytes and in number, the longest unused going first, and in time, so that an object that a program has let go
-//! of goes soon. A kept object cannot be resized meanwhile (`bytearray.extend` says so); [`RegistrationCache::clear`] lets go of all.
+//! Each entry holds a buffer export of its object, so that the address cannot be reused for other memory. The cache is therefore bounded in bytes and entries (evicting the least recently used), and in time, so that objects that the program has dropped are freed soon. A cached object cannot be resized (`bytearray.extend` raises); [`RegistrationCache::clear`] releases all entries.
 //!
-//! Invariant: an entry that a transfer uses is not ended by leaving here: the transfer has a share of it.
+//! Invariant: eviction does not end a registration that a transfer is using, since the transfer holds its own reference.
 
 use crate::memory::PythonMemory;
 use parking_lot::Mutex;
@@ -13,15 +11,15 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tenfour_client::native::{Client, HostMemory, HostRegion};
 
-/// Entries at most.
+/// Maximum number of entries.
 const ENTRIES_MAX: usize = 128;
-/// An entry that was not used for so long goes.
+/// Entries unused for this long are evicted.
 pub const IDLE_MAX: Duration = Duration::from_secs(10);
 
-/// See the head of this file.
+/// An LRU cache of registered regions; see the module documentation.
 pub struct RegistrationCache {
     bytes_max: usize,
-    /// Longest unused first.
+    /// Least recently used first.
     entries: Mutex<VecDeque<Entry>>,
 }
 
@@ -30,7 +28,7 @@ struct Entry {
     last_used: Instant,
 }
 
-/// Where memory lies in a region.
+/// A region, and the offset of the requested memory in it.
 pub struct RegionSlice {
     pub region: HostRegion,
     pub offset: usize,
@@ -41,7 +39,7 @@ impl RegistrationCache {
         Arc::new(Self { bytes_max, entries: Mutex::default() })
     }
 
-    /// The region that this memory lies in: one that is kept, or a new one, which is kept if there may be so much.
+    /// Returns a cached region that contains `memory`, or else a new one, which is cached if it fits.
     pub fn get(&self, client: &Client, memory: PythonMemory) -> RegionSlice {
         let evicted;
         let found = {
@@ -65,12 +63,12 @@ impl RegistrationCache {
                 }
             }
         };
-        // A device takes its time to let go: not under the lock.
+        // Deregistration is slow, so drop evicted entries outside the lock.
         drop(evicted);
         found
     }
 
-    /// Keeps a region, and returns what has to go for it.
+    /// Caches a region, and returns the entries evicted for it.
     fn insert(&self, entries: &mut VecDeque<Entry>, region: &HostRegion) -> Vec<Entry> {
         if region.bytes() > self.bytes_max {
             return Vec::new();
@@ -86,7 +84,7 @@ impl RegistrationCache {
         evicted
     }
 
-    /// Lets go of what was not used for long; what a transfer works in is in use.
+    /// Evicts idle entries. A region with a transfer in flight is not idle.
     pub fn sweep(&self) {
         let mut entries = self.entries.lock();
         for entry in entries.iter_mut().filter(|entry| entry.region.is_in_use()) {
@@ -99,14 +97,14 @@ impl RegistrationCache {
         drop(evicted);
     }
 
-    /// Lets go of everything.
+    /// Evicts all entries.
     pub fn clear(&self) {
         let evicted = std::mem::take(&mut *self.entries.lock());
         drop(evicted);
     }
 }
 
-/// Where in a region this memory lies, if it does and may be used alike.
+/// Returns the offset of `memory` in `region`, if the region contains it and allows the same access.
 fn offset_in(region: &HostRegion, memory: &PythonMemory) -> Option<usize> {
     let offset = memory.start().as_ptr().addr().checked_sub(region.start().as_ptr().addr())?;
     let is_inside = offset.checked_add(memory.bytes())? <= region.bytes();

@@ -1,10 +1,8 @@
-//! How a thread of Python waits for a call, and for the end of a client.
+//! Blocks a Python thread on a call, or on a client's shutdown.
 //!
-//! Each call runs on the thread that makes it; the runtime's threads serve the connection. Signals are looked for while it waits, so that
-//! Ctrl-C ends the wait, and so does a [`Cancellation`] from another thread. They end nothing else: what the call was working in is held until
-//! its transfer has ended.
+//! Each call runs on its calling thread; the runtime's threads serve the connection. The wait polls for signals, so Ctrl-C interrupts it, as does a [`Cancellation`] from another thread. Both end only the wait: the call's memory stays pinned until its transfer has ended.
 //!
-//! Invariant: whoever waits here holds no lock of Python's, and is not inside of the runtime while Python runs.
+//! Invariant: a waiting thread does not hold the GIL, and Python code never runs inside the runtime.
 
 use crate::registrations::RegistrationCache;
 use pyo3::exceptions::PyInterruptedError;
@@ -19,17 +17,17 @@ use tokio::runtime::{Handle, Runtime};
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
-/// How often a wait looks for signals.
+/// Interval at which a wait checks for signals.
 const SIGNAL_POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// A connection is waited for so long to let go of memory.
+/// Maximum wait for a connection to release its memory.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 
 thread_local! {
-    /// What may cancel the calls of this thread.
+    /// The cancellation signal for this thread's calls.
     static CANCELLED: RefCell<Option<Arc<Notify>>> = const { RefCell::new(None) };
 }
 
-/// Ends the waits of a call that another thread makes.
+/// Interrupts a call that is waiting on another thread.
 #[pyclass(frozen, module = "tenfour._native")]
 #[derive(Default)]
 pub struct Cancellation(Arc<Notify>);
@@ -41,7 +39,7 @@ impl Cancellation {
         Self::default()
     }
 
-    /// Calls it, on this thread.
+    /// Runs `call` on this thread, making it cancellable.
     fn run(&self, call: &Bound<'_, PyAny>) -> PyResult<Py<PyAny>> {
         let before = CANCELLED.replace(Some(self.0.clone()));
         let returned = call.call0();
@@ -49,14 +47,13 @@ impl Cancellation {
         returned.map(Bound::unbind)
     }
 
-    /// Ends what is waited for now, or next: a second time what the call does to tidy up.
+    /// Interrupts the current or next wait. A second cancellation interrupts the call's cleanup.
     fn cancel(&self) {
         self.0.notify_one();
     }
 }
 
-/// Without Python's lock, until the call is through or a signal's handler raises. The call is made on this thread, and stays there.
-/// Handlers run outside of the runtime: they may make calls of their own.
+/// Runs `call` on this thread with the GIL released, until it completes or a signal handler raises. Handlers run outside the runtime, so they may make calls of their own.
 #[allow(clippy::redundant_closure_for_method_calls, reason = "the method is not general over lifetimes")]
 pub fn wait_on<T: Send, C: Future<Output = Result<T, Error>>>(
     py: Python<'_>,
@@ -65,7 +62,7 @@ pub fn wait_on<T: Send, C: Future<Output = Result<T, Error>>>(
 ) -> PyResult<Result<T, Error>> {
     let cancelled = CANCELLED.with_borrow(Option::clone);
     py.detach(|| {
-        // What a call that is given up leaves to be done is done by its runtime.
+        // Enter the runtime, so that an abandoned call can spawn its cleanup when dropped.
         let _inside = runtime_handle.enter();
         let mut call = pin!(call());
         loop {
@@ -81,13 +78,13 @@ pub fn wait_on<T: Send, C: Future<Output = Result<T, Error>>>(
                 Some(Err(_)) => {}
                 None => return Err(PyInterruptedError::new_err("the call was cancelled")),
             }
-            // No Python to attach to: it ends, and nobody has signals to handle.
+            // Attaching fails only while the interpreter is exiting, when no signals need handling.
             Python::try_attach(|py| py.check_signals()).unwrap_or(Ok(()))?;
         }
     })
 }
 
-/// The parts of a client that take time to end.
+/// The parts of a client that are slow to shut down.
 pub struct Shutdown {
     pub client: Client,
     pub registrations: Arc<RegistrationCache>,
@@ -95,20 +92,20 @@ pub struct Shutdown {
 }
 
 impl Shutdown {
-    /// Ends the connection in order, and the threads. Waits.
+    /// Closes the connection gracefully and stops the threads. Blocks.
     pub fn run(self) {
         self.registrations.clear();
         disconnect(self.runtime.handle(), &self.client);
         drop(self.client);
         self.runtime.shutdown_timeout(RELEASE_TIMEOUT);
-        // What was let go of here is Python's from now on, and not from its next call of this package.
+        // Attach once, so that the objects dropped here are released now, not on the next call into this package.
         let _ = Python::try_attach(|_| ());
     }
 }
 
-/// Ends a connection, and waits until it has let go of memory, or for long enough.
+/// Closes the connection, and waits up to `RELEASE_TIMEOUT` for it to release its memory.
 pub fn disconnect(runtime_handle: &Handle, client: &Client) {
     let disconnected = runtime_handle.block_on(async { timeout(RELEASE_TIMEOUT, client.disconnect()).await });
-    // Elapsed: what it still holds is held until it lets go.
+    // On a timeout, the memory stays pinned until the connection releases it.
     drop(disconnected);
 }

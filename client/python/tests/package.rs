@@ -1,18 +1,17 @@
-//! The Python package as it was just built: what needs no cluster, and then all of it against one.
+//! Tests the freshly built Python package, both without a cluster and against one.
 //!
-//! The checks themselves are Python (`check_arrays.py`, `check_client.py`, `check_gpu.py`). Cargo builds the library for this test, beside it; the program
-//! `tenfour` is built for the tests of `cli`, which any `cargo test --workspace` builds too.
+//! The checks are in Python (`check_arrays.py`, `check_client.py`, `check_gpu.py`). Cargo builds the library next to this test; the `tenfour` binary is built for the tests of `cli`, and so by any `cargo test --workspace`.
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// The folder of this test program.
+/// Returns the directory of this test binary.
 fn build_dir() -> PathBuf {
     std::env::current_exe().unwrap().parent().unwrap().to_path_buf()
 }
 
-/// Python with what the checks import, which `./check` installs; `None` with a loud word when it is not there.
+/// Returns the Python of the virtual environment that `./check` installs. If it is missing, prints a skip notice and returns `None`, or fails in CI.
 fn python() -> Option<PathBuf> {
     let python = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../target/venv/bin/python");
     let try_import =

@@ -1,4 +1,4 @@
-//! Buckets: create, list, remove.
+//! Bucket operations: create, list and delete.
 
 use super::config::ListOptions;
 use super::error::{Error, Failure, unexpected};
@@ -13,7 +13,7 @@ use tenfour_types::native::{
     Content, Entry, Operation, Precondition, Refusal, Response, Retry, TransferMode, buckets,
 };
 
-/// Whether a gateway took a request of a bucket itself for one of a bucket with a wrong name.
+/// Returns whether an older gateway mistook a bucket operation for a request with an invalid bucket name.
 fn is_unsupported_by_gateway(bucket: &str, failure: &Failure) -> bool {
     failure.error.code() == Some("InvalidBucketName")
         && (bucket.is_empty() || BucketName::new(bucket).is_ok())
@@ -26,7 +26,7 @@ fn gateway_too_old() -> Failure {
 }
 
 impl Client {
-    /// Creates a bucket, which belongs to this user; succeeds when it has it already.
+    /// Creates a bucket owned by this user; succeeds if the user already owns it.
     pub async fn create_bucket(&self, bucket: &str) -> Result<(), Error> {
         let mut attempts = Attempts::new(self, RetrySafety::Safe);
         let call = |route| async move {
@@ -62,7 +62,7 @@ impl Client {
         }
     }
 
-    /// Removes a bucket without objects; uploads in progress go with it.
+    /// Deletes an empty bucket, along with its incomplete multipart uploads.
     pub async fn delete_bucket(&self, bucket: &str) -> Result<(), Error> {
         let is_safe = self.config().retry.overwrite;
         let mut attempts = Attempts::new(self, if is_safe { RetrySafety::Safe } else { RetrySafety::Unsafe });
@@ -90,7 +90,7 @@ impl Client {
         }
     }
 
-    /// The buckets that this user sees, by name.
+    /// Returns the buckets visible to this user, sorted by name.
     pub async fn list_buckets(&self) -> Result<Vec<Bucket>, Error> {
         let mut attempts = Attempts::new(self, RetrySafety::ReadOnly);
         let call = |route| async move {

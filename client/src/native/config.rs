@@ -1,4 +1,4 @@
-//! What a client is made with, and what a call may say.
+//! Client configuration and per-call options.
 
 use super::error::Error;
 use std::time::Duration;
@@ -6,44 +6,34 @@ use tenfour_rdma::{Endpoint, Tunables};
 use tenfour_types::native::{Conditions, CustomerKey, From, IfRange, Precondition, Range};
 use tenfour_types::{Checksum, ChecksumKind, Headers, WireEncryption};
 
-/// What a client is made with.
+/// The configuration of a client.
 #[derive(Clone)]
 pub struct ClientConfig {
-    /// Gateways, in the order in which they are tried; but of addresses over `verbs` that stand side by side, those first that lead over RDMA devices
-    /// near the processors that this process may run on.
+    /// Gateways, in the order in which they are tried. Among adjacent `verbs` addresses, those reached through RDMA devices close to this process's CPUs are tried first.
     pub endpoints: Vec<Endpoint>,
-    /// The user.
+    /// The user's access key.
     pub access_key: String,
-    /// The user's secret. It never travels.
+    /// The user's secret key. It is never sent.
     pub secret_key: String,
-    /// The session token of temporary credentials, as STS issues them; none by default. When they expire, calls are refused with `ExpiredToken`:
-    /// make another client, with new ones, before.
+    /// The session token of temporary STS credentials; none by default. Once they expire, calls fail with `ExpiredToken`, so create a new client with fresh credentials before then.
     pub session_token: Option<String>,
     /// The region of the cluster; `us-east-1` by default.
     pub region: String,
-    /// Where the same calls go when no gateway can be reached by RDMA, or not within a second, such as `http://127.0.0.1:9000`; nowhere by
-    /// default: a client that asked for RDMA is not served by something else in silence. Over HTTP nobody proves to the client who answers,
-    /// nothing is encrypted, and only whole objects are compared with their checksums: whoever can keep RDMA from a client brings it there.
+    /// HTTP endpoint, such as `http://127.0.0.1:9000`, to use when no gateway can be reached over RDMA within a second. None by default, so that a client never falls back silently. Over HTTP the server is not authenticated, nothing is encrypted, and only whole objects are verified against their checksums; an attacker who can block RDMA can force this fallback.
     pub fallback_http: Option<String>,
-    /// Registered memory, bytes: all buffers together. 64 MiB by default.
+    /// Total size of the registered buffer pool, in bytes. 64 MiB by default.
     pub pool_bytes: usize,
-    /// A connection stands, login included, after so long. 10 s by default. Before anybody has answered a client, neither making it nor its
-    /// calls have more patience than this: the addresses may be wrong.
+    /// Timeout for connecting, including login. 10 s by default. Until a gateway has responded for the first time, this also limits client creation and calls, since the addresses may be wrong.
     pub connect_deadline: Duration,
-    /// A call that was not answered for so long ends its connection; each message of a call counts as an answer. One that moves bytes
-    /// before it is answered has a second more for every 256 KiB. 120 s by default.
+    /// A call that gets no response for this long closes its connection; every message for the call resets the timer. Calls that transfer data before the response get one more second per 256 KiB. 120 s by default.
     pub answer_deadline: Duration,
-    /// What is sent again.
+    /// Which calls are retried, and for how long.
     pub retry: RetryPolicy,
-    /// Whether connections are encrypted. By default those over `tcp` are, where the gateway is on another host and can, and others when the gateway
-    /// wants it: over `verbs` and `shm` it costs a pass over all bytes, and a copy of those that are stored. With [`WireEncryption::Always`] there
-    /// can be no `fallback_http`.
+    /// Whether connections are encrypted. By default, `tcp` connections are if the gateway is on another host and supports it, and others only if the gateway requires it: over `verbs` and `shm`, encryption costs a pass over all data, and a copy of uploaded data. [`WireEncryption::Always`] cannot be combined with `fallback_http`.
     pub encryption: WireEncryption,
-    /// A key of your own (SSE-C), by which all objects are stored and read; none by default. The cluster does not keep it: without it they are lost.
-    /// As on S3, objects that were stored otherwise cannot be read with it. It is sent over encrypted connections alone, as with
-    /// [`WireEncryption::Always`].
+    /// A customer-provided key (SSE-C) with which all objects are stored and read; none by default. The cluster does not keep it, so losing it loses the objects. As on S3, objects stored without it cannot be read with it. It implies [`WireEncryption::Always`].
     pub customer_key: Option<CustomerKey>,
-    /// Times of the fabric.
+    /// Timeouts and other settings of the fabric.
     pub tunables: Tunables,
 }
 
@@ -55,7 +45,7 @@ impl std::fmt::Debug for ClientConfig {
 }
 
 impl ClientConfig {
-    /// Of a user, with defaults for the rest and no endpoint yet.
+    /// Creates a configuration with these credentials, no endpoints, and defaults for the rest.
     pub fn new(access_key: &str, secret_key: &str) -> Self {
         Self {
             endpoints: Vec::new(),
@@ -74,7 +64,7 @@ impl ClientConfig {
         }
     }
 
-    /// Has connections encrypted where a key is to be sent, and refuses what could bring plain text about all the same.
+    /// Forces encryption if there is a customer key, and rejects settings that could send plaintext although encryption is required.
     pub(super) fn resolve_encryption(&mut self) -> Result<(), Error> {
         let reason = match (&self.customer_key, self.encryption) {
             (Some(_), WireEncryption::Never) => {
@@ -95,17 +85,16 @@ impl ClientConfig {
     }
 }
 
-/// What is sent again, and how often; [`super::retry`] tells why.
+/// Controls retries; see [`super::retry`] for the rationale.
 #[derive(Clone, Debug)]
 pub struct RetryPolicy {
-    /// Attempts of one call, the first included, but not those within `patience` after it failed. 5 by default; with 1 there is no second.
+    /// Maximum number of attempts per call, including the first. Attempts within `patience` of a failure do not count. 5 by default; 1 disables retries.
     pub attempts_max: u32,
-    /// A gateway that is away, or cannot serve, is waited for so long: it may be restarted. A minute by default.
+    /// How long to keep retrying while a gateway is unreachable or unavailable, as during a restart. One minute by default.
     pub patience: Duration,
-    /// The pause before the second; doubled each time, up to a second. 50 ms by default.
+    /// Delay before the first retry; it doubles each time, up to one second. 50 ms by default.
     pub pause: Duration,
-    /// Send unconditional PUTs and DELETEs again though the outcome of the first is unknown. Off by default: the second could
-    /// undo what somebody else wrote in between.
+    /// Retry unconditional PUTs and DELETEs even if the outcome of the first attempt is unknown. Off by default, since the retry could undo another client's write in between.
     pub overwrite: bool,
 }
 
@@ -116,76 +105,76 @@ impl Default for RetryPolicy {
     }
 }
 
-/// How the bytes of a PUT travel.
+/// How the data of a PUT is transferred.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum PutMode {
-    /// Small objects in a slot, one round trip; others by pull.
+    /// Small objects are pushed into a slot, in one round trip; others are pulled.
     #[default]
     Auto,
     /// The client writes into memory that the gateway grants: small objects in a slot, others chunk by chunk.
     Push,
-    /// The gateway reads the client's memory; memory of the caller that it cannot read goes by push.
+    /// The gateway reads the client's memory. Caller memory that it cannot read is pushed instead.
     Pull,
 }
 
-/// What a PUT or a part may say.
+/// Options for a PUT or a part upload.
 #[derive(Clone, Debug, Default)]
 pub struct PutOptions {
-    /// Standard headers and `x-amz-meta-*`, lower-case names. Not of parts.
+    /// Standard headers and `x-amz-meta-*`, with lower-case names. Does not apply to parts.
     pub headers: Headers,
-    /// What must hold of the object there. Not of parts.
+    /// Condition on the existing object. Does not apply to parts.
     pub precondition: Precondition,
-    /// A checksum of the bytes, verified and kept by the gateway.
+    /// A checksum of the data, which the gateway verifies and stores.
     pub checksum: Option<Checksum>,
-    /// The kind to compute and keep when none is given; CRC-64/NVME by default.
+    /// The checksum algorithm to compute and store if `checksum` is not given; CRC-64/NVME by default.
     pub keep: Option<ChecksumKind>,
     /// MD5 of the bytes, verified by the gateway.
     pub md5: Option<[u8; 16]>,
-    /// How the bytes travel.
+    /// How the data is transferred.
     pub mode: PutMode,
 }
 
-/// What completing an upload may say.
+/// Options for completing a multipart upload.
 #[derive(Clone, Debug, Default)]
 pub struct CompleteOptions {
-    /// What must hold of the object there.
+    /// Condition on the existing object.
     pub precondition: Precondition,
-    /// The checksum of the whole, verified by the gateway.
+    /// The checksum of the whole object, verified by the gateway.
     pub checksum: Option<Checksum>,
-    /// Whether that is one of all bytes.
+    /// Whether `checksum` is a full-object checksum rather than a composite one.
     pub full_object: Option<bool>,
-    /// The size of the whole, verified by the gateway.
+    /// The size of the whole object, verified by the gateway.
     pub size: Option<u64>,
 }
 
-/// Where the bytes of a PUT go.
+/// The destination of a PUT: an object, or a part of an upload.
 #[derive(Clone, Copy)]
 pub(super) enum PutTarget<'a> {
     Object,
     Part(&'a str, u32),
 }
 
-/// What a GET or HEAD may say.
+/// Options for a GET or HEAD.
 #[derive(Clone, Debug, Default)]
 pub struct GetOptions {
-    /// Which bytes.
+    /// The byte range to read.
     pub range: Range,
-    /// What must hold of the object.
+    /// Conditions on the object.
     pub conditions: Conditions,
-    /// Of another object than this, all is wanted.
+    /// As HTTP's `If-Range`: if the object does not match, `range` is ignored and the whole object is read.
     pub if_range: Option<IfRange>,
 }
 
-/// What a listing may say.
+/// Options for a listing.
 #[derive(Clone, Debug)]
 pub struct ListOptions {
-    /// Keys that begin with this.
+    /// Only keys that start with this prefix are listed.
     pub prefix: String,
-    /// Rolled up at this; empty: not.
+    /// Keys are grouped into common prefixes at this delimiter; empty for no grouping.
     pub delimiter: String,
-    /// Where to begin.
+    /// Where the listing starts.
     pub from: From,
-    /// At most so many keys and common prefixes; 1,000 by default, `u64::MAX` for all.
+    /// Maximum number of keys and common prefixes; 1,000 by default, `u64::MAX` for all.
     pub most: u64,
 }
 

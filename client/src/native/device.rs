@@ -1,10 +1,8 @@
-//! Memory of CUDA devices as source and target: that of a training job's tensors, say.
+//! Transfers to and from CUDA device memory, such as a training job's tensors.
 //!
-//! Over an RDMA device the gateway's reads and writes it where it lies, and the GPU computes the digests: no byte passes through the host. That takes
-//! a GPU whose driver shows its memory to others (DMA-BUF), and a card that takes it, which is found out by trying. Otherwise, and for what is
-//! small, bytes are copied through memory of the host. The log says so once, with the reason, and [`super::HostMemoryCounters`] count both.
+//! Over an RDMA device, the gateway reads and writes GPU memory in place, and the GPU computes the digests, so no data passes through the host. This requires a GPU driver that exports its memory (DMA-BUF) and a NIC that can register it, which is detected by trying. Otherwise, and for small transfers, data is copied through host memory. The fallback is logged once with its reason, and [`super::HostMemoryCounters`] counts both paths.
 //!
-//! Invariant: as of memory of the host (`host`), nobody touches it any more when its owner is dropped.
+//! Invariant: as with host memory (`host`), nothing accesses the memory any more when its owner is dropped.
 
 use super::config::{GetOptions, PutMode, PutOptions, PutTarget};
 use super::error::{Error, Failure, unexpected};
@@ -25,14 +23,14 @@ use tenfour_types::Scaled as _;
 use tenfour_types::native::{Operation, TransferMode, VersionSelector};
 use tokio::time::timeout;
 
-/// Less is copied: to show it to a card takes longer.
+/// Smaller transfers are copied, since registering the memory would take longer.
 const DIRECT_BYTES_MIN: usize = 64 << 10;
-/// The beginning of what is digested on the GPU is a multiple of this.
+/// Required alignment of data that is digested on the GPU.
 const ALIGN_BYTES: usize = 16;
-/// What is read at once to be copied.
+/// Chunk size of reads that are copied through the host.
 const CHUNK_BYTES: usize = 4 << 20;
 
-/// Memory of a CUDA device, or a part of it, for the calls of one client. Clones share it.
+/// CUDA device memory, or a range of it, for use in one client's calls. Clones share the memory.
 #[derive(Clone)]
 pub struct DeviceRegion {
     shared: Arc<Shared>,
@@ -42,7 +40,7 @@ pub struct DeviceRegion {
 
 struct Shared {
     memory: Arc<CudaRegion>,
-    /// What can be granted to gateways, once somebody has asked: nothing, where it has to be copied.
+    /// The memory in a form that can be granted to gateways, set on first use; `None` if it must be copied instead.
     grantable: OnceLock<Option<Grantable>>,
 }
 
@@ -65,25 +63,24 @@ impl Shared {
 }
 
 impl DeviceRegion {
-    /// How many bytes.
+    /// Returns the length in bytes.
     pub fn len(&self) -> usize {
         self.range.len()
     }
 
-    /// Whether there are none.
+    /// Returns whether the length is zero.
     pub fn is_empty(&self) -> bool {
         self.range.is_empty()
     }
 
-    /// A part of it; `None` when that is not inside.
+    /// Returns a subrange, or `None` if `range` is out of bounds.
     pub fn slice(&self, range: Range<usize>) -> Option<Self> {
         let start = self.range.start.checked_add(range.start)?;
         let end = self.range.start.checked_add(range.end)?;
         (start <= end && end <= self.range.end).then(|| Self { range: start..end, ..self.clone() })
     }
 
-    /// The same memory, which holds something: that is dropped when nobody works in this region or a part of it any more, whoever works in others
-    /// of the same memory.
+    /// Returns the same memory with a guard attached. The guard is dropped once nothing uses the returned region or its slices, regardless of other regions of the same memory.
     pub fn holding(&self, guard: impl Send + Sync + 'static) -> Self {
         Self { keepalive: Some(Arc::new(guard)), ..self.clone() }
     }
@@ -105,8 +102,7 @@ fn gpu_failure(error: &PointerError) -> Failure {
 }
 
 impl Client {
-    /// Makes memory of a CUDA device usable for this client's calls. Waits for the stream that fills it, if one is named; other work with the
-    /// memory must be done before a call is made.
+    /// Makes CUDA device memory usable in this client's calls. Waits for the stream that fills it, if one is named; any other work on the memory must finish before a call is made.
     pub fn adopt_device(&self, memory: impl CudaMemory) -> Result<DeviceRegion, PointerError> {
         let memory = Arc::new(self.inner.cuda.region(memory)?);
         let range = 0..memory.bytes();
@@ -114,7 +110,7 @@ impl Client {
         Ok(DeviceRegion { shared, range, keepalive: None })
     }
 
-    /// Reads an object, or a range of it, to the beginning of memory of a device, as [`Client::get_object`] does.
+    /// Reads an object, or a range of it, into the start of device memory, like [`Client::get_object`].
     pub async fn get_to_device(
         &self,
         bucket: &str,
@@ -140,7 +136,7 @@ impl Client {
         }
     }
 
-    /// Stores memory of a device as an object, as [`Client::put_version`] does.
+    /// Stores device memory as an object, like [`Client::put_version`].
     pub async fn put_from_device(
         &self,
         bucket: &str,
@@ -158,7 +154,7 @@ impl Client {
         }
     }
 
-    /// Stores memory of a device as a part, as [`Client::upload_part`] does.
+    /// Stores device memory as a part, like [`Client::upload_part`].
     pub async fn upload_part_from_device(
         &self,
         bucket: &str,
@@ -196,7 +192,7 @@ impl Client {
         self.put(&mut attempts, call, &copy).await
     }
 
-    /// Has the gateway read the memory where it lies; `None` when it has to be copied.
+    /// Lets the gateway read the memory in place. Returns `None` if it must be copied instead.
     async fn pull_from_device(
         &self,
         link: &Arc<Link>,
@@ -255,7 +251,7 @@ impl Client {
         Ok(version.into_result())
     }
 
-    /// Has the gateway write to the memory itself; `None` when the card does not take it.
+    /// Lets the gateway write directly into the memory. Returns `None` if the NIC cannot register it.
     async fn get_in_place(
         &self,
         link: &Arc<Link>,
@@ -297,7 +293,7 @@ impl Client {
         }
         let served = Served { carrier: link.carrier().to_owned(), fabric: reply.fabric };
         let (got, digest) = parse_read_response(reply.result?, into.len(), served)?;
-        // Nobody can change the bytes from here on.
+        // The grants have ended, so the data can no longer change.
         self.call_gpu(into, 0, |shared, _| Ok(shared.memory.order_writes()?)).await?;
         if self.digest(into, got.bytes).await? == digest {
             Ok(Some(got))
@@ -306,7 +302,7 @@ impl Client {
         }
     }
 
-    /// Reads into a buffer of the client, and copies.
+    /// Reads into a buffer from the client's pool, and copies it to the device.
     async fn get_copied(
         &self,
         route: &Route<'_>,
@@ -326,7 +322,7 @@ impl Client {
         Ok(got)
     }
 
-    /// A copy for an ordinary PUT.
+    /// Copies the region to host memory, for an ordinary PUT.
     async fn copy_to_host(&self, from: &DeviceRegion) -> Result<Frozen, Error> {
         let bytes = from.len();
         let copy = move |shared: &Shared, begin: usize| {
@@ -343,7 +339,7 @@ impl Client {
         Ok(self.adopt_bytes(copy.into_boxed_slice()).freeze())
     }
 
-    /// What the gateway's card could reach over this connection; `None`, and a word in the log, when bytes have to be copied.
+    /// Returns the region in a form that can be granted over this connection. Returns `None` if it must be copied; unless it is merely small, the reason is logged.
     async fn grantable(&self, link: &Link, region: &DeviceRegion) -> Result<Option<Grantable>, Failure> {
         if region.len() < DIRECT_BYTES_MIN {
             return Ok(None);
@@ -370,13 +366,13 @@ impl Client {
         Ok(known.map(holding))
     }
 
-    /// BLAKE3 of the first so many bytes.
+    /// Computes the BLAKE3 digest of the first `bytes` bytes on the GPU.
     async fn digest(&self, region: &DeviceRegion, bytes: usize) -> Result<[u8; 32], Failure> {
         let digest = move |shared: &Shared, begin: usize| shared.memory.blake3(begin..begin + bytes);
         self.call_gpu(region, bytes, digest).await
     }
 
-    /// Asks the driver on a thread that may wait; as long as for a gateway that moves so many bytes. `ask` is told where the region begins.
+    /// Calls the GPU driver on a blocking thread, with the timeout of a gateway transfer of `bytes`. `call` receives the region's start offset.
     async fn call_gpu<T: Send + 'static>(
         &self,
         region: &DeviceRegion,
@@ -394,7 +390,7 @@ impl Client {
     }
 }
 
-/// A grant, if the card takes the memory.
+/// Maps errors that call for the copy fallback to `None`.
 fn optional_grant(granted: Result<DeviceGrant, GrantError>) -> Result<Option<DeviceGrant>, Failure> {
     match granted {
         Ok(granted) => Ok(Some(granted)),

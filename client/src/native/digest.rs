@@ -1,10 +1,10 @@
-//! Digests of objects, computed a piece at a time: whoever waits for a call can stop waiting between two.
+//! Object digests, computed in chunks so that a call can be cancelled between them.
 
 use aws_lc_rs::digest::{Context, SHA256};
 use crc_fast::CrcAlgorithm;
 use tenfour_types::{Checksum, ChecksumKind};
 
-/// Bytes at once; some milliseconds on a slow processor.
+/// Bytes hashed between yields; a few milliseconds on a slow CPU.
 const CHUNK_BYTES: usize = 4 << 20;
 
 async fn for_each_chunk(bytes: &[u8], mut consume: impl FnMut(&[u8])) {
@@ -14,7 +14,7 @@ async fn for_each_chunk(bytes: &[u8], mut consume: impl FnMut(&[u8])) {
     }
 }
 
-/// What the native protocol compares.
+/// The digest that the native protocol verifies.
 pub(super) async fn blake3_of(bytes: &[u8]) -> [u8; 32] {
     let mut hasher = blake3::Hasher::new();
     for_each_chunk(bytes, |chunk| {
@@ -24,7 +24,7 @@ pub(super) async fn blake3_of(bytes: &[u8]) -> [u8; 32] {
     *hasher.finalize().as_bytes()
 }
 
-/// What a signature over HTTP covers.
+/// The payload hash of a signed HTTP request.
 pub(super) async fn sha256_of(bytes: &[u8]) -> [u8; 32] {
     let mut hasher = Context::new(&SHA256);
     for_each_chunk(bytes, |chunk| hasher.update(chunk)).await;
@@ -33,8 +33,7 @@ pub(super) async fn sha256_of(bytes: &[u8]) -> [u8; 32] {
     sha256
 }
 
-/// Compares an object that arrives over HTTP with a checksum of all of its bytes, if there is one that is known here: every kind but
-/// SHA-1.
+/// Verifies an object received over HTTP against its full-object checksum. Supports every algorithm except SHA-1.
 pub(super) struct ChecksumVerifier {
     expected: Vec<u8>,
     hasher: Hasher,
@@ -46,7 +45,7 @@ enum Hasher {
 }
 
 impl ChecksumVerifier {
-    /// With the first of these that can be compared.
+    /// Uses the first supported full-object checksum; `None` if there is none.
     pub(super) fn for_checksums(checksums: &[Checksum]) -> Option<Self> {
         checksums.iter().filter(|checksum| checksum.parts.is_none()).find_map(|checksum| {
             let crc = |algorithm| Some(Hasher::Crc(crc_fast::Digest::new(algorithm)));
@@ -68,10 +67,10 @@ impl ChecksumVerifier {
         }
     }
 
-    /// Whether what arrived is what was stored.
+    /// Returns whether the received data matches the stored checksum.
     pub(super) fn matches(self) -> bool {
         match self.hasher {
-            // A CRC is the last bytes of the number.
+            // A 32-bit CRC is in the low bytes of the `u64`.
             Hasher::Crc(digest) => digest.finalize().to_be_bytes().ends_with(&self.expected),
             Hasher::Sha256(digest) => digest.finish().as_ref() == self.expected,
         }
@@ -89,7 +88,7 @@ mod tests {
         Some(verifier.matches())
     }
 
-    /// The check values of the catalogue of CRCs, and the SHA-256 of the same.
+    /// Uses the check values from the CRC catalogue, and the SHA-256 of the same input.
     #[tokio::test]
     async fn verifies_every_checksum_kind_except_sha1() {
         let digits = b"123456789";

@@ -1,4 +1,4 @@
-//! Why a call failed, and what is known of its outcome.
+//! The SDK's errors, and what each implies about the call's outcome.
 
 use crate::ClientError;
 use std::fmt;
@@ -8,51 +8,51 @@ use tenfour_rdma::{ConnectError, Endpoint, GrantError, LeaseError};
 use tenfour_types::native::{Refusal, Retry};
 use thiserror::Error;
 
-/// Why a call failed.
+/// The error of a failed call.
 #[derive(Debug, Clone, Error)]
 pub enum Error {
-    /// The configuration makes no sense here.
+    /// The configuration is invalid, or cannot be used on this machine.
     #[error("{0}")]
     Config(String),
     /// No gateway could be reached.
     #[error("failed to connect: {0}")]
     Connect(#[source] NotConnected),
-    /// Another end than a gateway that knows this user's secret, or one that breaks the protocol.
+    /// The peer did not prove that it is a gateway that knows this user's secret key, or it violated the protocol.
     #[error("the gateway cannot be trusted: {0}")]
     Untrusted(&'static str),
-    /// The gateway said no.
+    /// The gateway rejected the request.
     #[error("{0}")]
     Refused(Refusal),
-    /// The connection broke, none could be made over HTTP, or no answer came in time, and it is certain that nothing happened.
+    /// The connection broke, an HTTP connection could not be established, or the response timed out. The request definitely had no effect.
     #[error("the connection failed or could not be established; nothing was changed")]
     Broken,
-    /// The same, and the change was made as a whole or not at all.
+    /// Like `Broken`, but the request may have taken effect: either completely or not at all.
     #[error(
         "the connection failed and the outcome is unknown: the change was applied completely or not at all; read it back or resend it"
     )]
     OutcomeUnknown,
-    /// The condition says that the caller has it already.
+    /// A conditional read found that the object has not changed.
     #[error("not modified")]
     NotModified,
-    /// The bytes that arrived are not those that the gateway sent.
+    /// The received data differs from what the gateway sent.
     #[error("data was corrupted in transit: checksum mismatch")]
     Corrupt,
-    /// No registered memory.
+    /// No registered memory is available.
     #[error(transparent)]
     Memory(#[from] LeaseError),
     /// Memory cannot be granted to the gateway now.
     #[error("failed to grant memory to the gateway: {0}")]
     Grant(GrantError),
-    /// A buffer of another client's memory, or an object too large for one call.
+    /// The buffer is unusable: for example, it belongs to another client, or the object is too large for one call.
     #[error("{0}")]
     Buffer(&'static str),
-    /// Over HTTP.
+    /// Another error of the HTTP transport.
     #[error(transparent)]
     Http(ClientError),
 }
 
 impl Error {
-    /// Whether the same call can succeed later. Of [`Error::OutcomeUnknown`] it may also have succeeded already.
+    /// Returns whether retrying the call may succeed. After [`Error::OutcomeUnknown`], it may also have succeeded already.
     pub fn is_retryable(&self) -> bool {
         match self {
             Self::Connect(error) => error.is_retryable(),
@@ -68,7 +68,7 @@ impl Error {
         }
     }
 
-    /// The same, and which gateway could not be reached.
+    /// Adds the gateway's endpoint to a connection error.
     pub(super) fn with_endpoint(self, endpoint: &Endpoint) -> Self {
         match self {
             Self::Connect(NotConnected { error, .. }) => {
@@ -78,7 +78,7 @@ impl Error {
         }
     }
 
-    /// The S3 code, when the gateway said no.
+    /// Returns the S3 error code, if the gateway rejected the request.
     pub fn code(&self) -> Option<&str> {
         match self {
             Self::Refused(error) => Some(&error.code),
@@ -87,7 +87,7 @@ impl Error {
     }
 }
 
-/// A [`ConnectError`], to which it dereferences, and in its text also the gateway that could not be reached.
+/// Dereferences to a [`ConnectError`]. Its message also names the gateway that could not be reached.
 #[derive(Debug, Clone)]
 pub struct NotConnected {
     endpoint: Option<Endpoint>,
@@ -123,21 +123,21 @@ impl std::error::Error for NotConnected {
     }
 }
 
-/// A try that failed.
+/// A failed attempt.
 #[derive(Debug)]
 pub(crate) struct Failure {
     pub(crate) error: Error,
-    /// Whether the change may have been made.
+    /// Whether the request may have taken effect.
     pub(crate) may_have_happened: bool,
 }
 
 impl Failure {
-    /// Nothing happened.
+    /// A failure that definitely had no effect.
     pub(crate) fn not_applied(error: Error) -> Self {
         Self { error, may_have_happened: false }
     }
 
-    /// The request was on its way.
+    /// The connection failed during the request.
     pub(crate) fn broken(may_have_happened: bool) -> Self {
         let error = if may_have_happened { Error::OutcomeUnknown } else { Error::Broken };
         Self { error, may_have_happened }
@@ -181,12 +181,12 @@ impl From<Failure> for Error {
     }
 }
 
-/// An answer that does not belong to the request.
+/// The response does not match the request.
 pub(super) fn unexpected() -> Failure {
     Failure::not_applied(Error::Untrusted("its response does not match the request"))
 }
 
-/// What a gateway, too, says of a range that does not fit.
+/// The same error that a gateway returns for a range that does not fit in the buffer.
 pub(super) fn buffer_too_small(bytes: u64, capacity: usize) -> Failure {
     let message = format!(
         "The range has {bytes} bytes, but the client's buffer holds only {capacity}. Pass a larger buffer or request a smaller range."

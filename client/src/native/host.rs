@@ -1,12 +1,8 @@
-//! Memory that the caller owns, instead of buffers of the client: that of a training job, say.
+//! Transfers with caller-owned memory, such as a training job's, instead of the client's buffers.
 //!
-//! Over `verbs` the gateway's device reads and writes it where it lies: no processor copies. Over `tcp`, and into it over `shm` and HTTP,
-//! bytes go straight between it and what carries them: one copy. Over `shm` a gateway cannot read it, so a PUT goes through a buffer
-//! of the client, chunk by chunk; so it does, and a GET, where a device has no room for it. Objects that fit a slot travel in one.
+//! Over `verbs`, the gateway's device reads and writes the memory in place, with no CPU copy. Over `tcp`, and for GETs over `shm` and HTTP, data is copied once, directly between the memory and the transport. Over `shm` the gateway cannot read the memory, so a PUT is staged through a client buffer in chunks; so are PUTs and GETs when a device cannot register it. Objects that fit in a slot are sent in one.
 //!
-//! Invariant: whatever becomes of a call, the memory is held until nothing can touch it any more: a grant owns it until the gateway
-//! has answered or the connection is dead (`link`), and the fabric until its device has let go (`tenfour_rdma::HostRegion`). A future
-//! that is dropped, or a thread that is interrupted, gives up the answer and nothing else.
+//! Invariant: whatever happens to a call, the memory is held until nothing can access it: by a grant until the gateway has responded or the connection is dead (`link`), and by the fabric until its device has released it (`tenfour_rdma::HostRegion`). Dropping a future or interrupting a thread abandons only the response.
 
 use super::config::GetOptions;
 use super::error::{Failure, unexpected};
@@ -20,42 +16,41 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use tenfour_rdma::{Buffer, Frozen, HostMemory, HostRegion};
 
-/// A GET, as a value.
+/// A boxed GET future.
 type GetFuture<'a> = Pin<Box<dyn Future<Output = (Option<Buffer>, Result<Got, Failure>)> + Send + 'a>>;
 
-/// What is read at once into memory that the device did not take, bytes.
+/// Chunk size in bytes for reads into memory that the device could not register.
 const CHUNK_BYTES: usize = 512 << 10;
-/// The carrier that copies nothing.
+/// The zero-copy transport.
 const DEVICE_TRANSPORT: &str = "verbs";
 
-/// What became of calls with memory that the caller owns.
+/// Counters of transfers with caller-owned memory.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct HostMemoryCounters {
-    /// Transfers that an RDMA device made from or to it: no processor copied.
+    /// Transfers that an RDMA device made in place, with no CPU copy.
     pub zero_copy_transfers: u64,
-    /// Their bytes, as they were granted.
+    /// Bytes granted for those transfers.
     pub zero_copy_bytes: u64,
-    /// Bytes that were copied, once.
+    /// Bytes that were copied once.
     pub copied_bytes: u64,
-    /// Registrations with a device.
+    /// Number of memory registrations with a device.
     pub registrations: u64,
-    /// What the client holds now, bytes.
+    /// Bytes of caller memory that the client currently holds.
     pub held_bytes: u64,
 }
 
 impl Client {
-    /// Makes memory of the caller usable for this client's calls, by the buffers that can be made of it. A device gets to know it
-    /// when it first needs it, and then as long as the region lives: keep it for memory that is used again.
+    /// Makes caller-owned memory usable in this client's calls, through buffers created from the returned region. The memory is registered with a device on first use, and stays registered while the region lives, so keep the region for memory that is reused.
     pub fn adopt(&self, memory: impl HostMemory) -> HostRegion {
         self.inner.domain.pool().adopt(memory)
     }
 
-    /// The same for memory that nobody else has, without further ado.
+    /// Adopts exclusively owned bytes, and returns them directly as a buffer.
     pub fn adopt_bytes(&self, bytes: Box<[u8]>) -> Buffer {
         self.inner.domain.pool().adopt_bytes(bytes)
     }
 
-    /// What became of calls with memory of the caller.
+    /// Returns the counters of transfers with caller-owned memory.
     pub fn host_memory_counters(&self) -> HostMemoryCounters {
         let fabric_counters = self.inner.domain.pool().host_counters();
         HostMemoryCounters {
@@ -67,14 +62,14 @@ impl Client {
         }
     }
 
-    /// Counts what a call has moved by a carrier that copies.
+    /// Counts the bytes of a call as copied, unless its transport is zero-copy.
     pub(super) fn record_transfer(&self, is_host: bool, served: &Served, bytes: usize) {
         if is_host && served.carrier != DEVICE_TRANSPORT {
             self.inner.record_copy(bytes);
         }
     }
 
-    /// What can be sent over this connection: the same, or a copy in a buffer of the client.
+    /// Returns `source` if this connection can send it, or else a copy in a client buffer.
     pub(super) async fn sendable(&self, link: &Link, source: Frozen) -> Result<Frozen, Failure> {
         if link.core.connection.can_send(&source) {
             return Ok(source);
@@ -87,8 +82,7 @@ impl Client {
         Ok(buffer.freeze())
     }
 
-    /// For memory that the device did not take: GETs into a buffer of the client, piece by piece, and copies. In a box, as it is a part
-    /// of what it calls.
+    /// Fallback for memory that the device could not register: reads chunks into a client buffer, and copies them. Boxed, because it is recursive.
     pub(super) fn get_by_copy<'a>(
         &'a self,
         link: &'a Arc<Link>,
@@ -125,14 +119,14 @@ impl Client {
 }
 
 impl Inner {
-    /// Counts what was copied out of, or into, memory of the caller.
+    /// Counts bytes copied to or from caller memory.
     pub(super) fn record_copy(&self, bytes: usize) {
         self.copied_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
     }
 }
 
 impl Link {
-    /// Whether a device carries it. Of other carriers, [`Client::record_transfer`] counts what they copy.
+    /// Returns whether the connection uses an RDMA device. For other transports, [`Client::record_transfer`] counts the copies.
     pub(super) fn is_device(&self) -> bool {
         self.carrier() == DEVICE_TRANSPORT
     }

@@ -1,8 +1,6 @@
-//! The same calls over HTTP, for where there is no RDMA. Bodies are copied once into or out of the caller's buffers.
+//! The SDK's calls over HTTP, for when RDMA is unavailable. Bodies are copied once, to or from the caller's buffers.
 //!
-//! Every header is among what is signed, and of what is stored the SHA-256, so that a gateway stores the bytes that were sent. What is
-//! read is compared with the object's checksum when it is all of the object, and the checksum one of all its bytes; of ranges, nothing
-//! is known but their length.
+//! The signature covers all headers and the SHA-256 of uploaded data, so the gateway stores exactly what was sent. A read is verified only if it covers the whole object and the object has a full-object checksum; for ranges, only the length is checked.
 
 mod error;
 pub(super) mod headers;
@@ -30,16 +28,16 @@ use tenfour_rdma::{Buffer, Frozen};
 use tenfour_types::native::{Entry, From, NamedPart, Precondition, Range, VersionEntry, VersionSelector};
 use tenfour_types::{ChecksumKind, Headers};
 
-/// Most keys of one page.
+/// Maximum number of keys per page.
 const PAGE_KEYS: u64 = 1000;
 
-/// S3 over HTTP at one address.
+/// An S3 client for one HTTP endpoint.
 pub(crate) struct HttpClient {
     service: Service,
     has_responded: AtomicBool,
 }
 
-/// A call of an object, or of one of its versions.
+/// Builds a request for an object, or for one of its versions.
 fn call(method: Method, bucket: &str, key: &str) -> Result<Call<'static>, Failure> {
     let (bucket, versions) = VersionSelector::split(bucket);
     let mut call = Call::new(method, object_path(bucket, key).map_err(invalid_name)?);
@@ -49,12 +47,12 @@ fn call(method: Method, bucket: &str, key: &str) -> Result<Call<'static>, Failur
     Ok(call)
 }
 
-/// What an answer calls the version that was made or removed.
+/// Returns the id of the version that a request created or deleted.
 fn version_id(headers: &HeaderMap) -> Option<String> {
     headers.get("x-amz-version-id").and_then(|id| id.to_str().ok()).map(str::to_owned)
 }
 
-/// A call that reads one, or of it what is asked for.
+/// Builds a GET or HEAD request with its range and conditions.
 fn read_call(
     method: Method,
     bucket: &str,
@@ -79,18 +77,18 @@ impl HttpClient {
         Ok(Self { service, has_responded: AtomicBool::new(false) })
     }
 
-    /// Whether there has ever been a server at this address.
+    /// Returns whether a server has ever responded at this address.
     pub(super) fn has_responded(&self) -> bool {
         self.has_responded.load(Ordering::Relaxed)
     }
 
-    /// Sends a call, which changes something or does not.
+    /// Sends a request. `is_mutation` determines whether a broken connection leaves the outcome unknown.
     async fn send(&self, call: Call<'_>, is_mutation: bool) -> Result<Response<Incoming>, Failure> {
         let response = self.service.send(call).await;
         if matches!(response, Ok(_) | Err(ClientError::Status { .. })) {
             self.has_responded.store(true, Ordering::Relaxed);
         }
-        // The caller is told only that nothing happened, and the address may be wrong.
+        // Log the cause: the address may be wrong, and the caller sees only `Error::Broken`.
         if let Err(error @ ClientError::Unreachable(_)) = &response
             && !self.has_responded()
         {
@@ -143,10 +141,10 @@ impl HttpClient {
         Ok(Got { object, range, bytes, served: served() })
     }
 
-    /// Who may not use the key of an object is refused its checksums alone, as natively.
+    /// As in the native protocol, a user who may not use the object's encryption key gets its metadata without the checksums.
     pub(super) async fn head(&self, bucket: &str, key: &str, options: &GetOptions) -> Result<Head, Failure> {
         let mut response = self.send(read_call(Method::HEAD, bucket, key, options)?, false).await;
-        // The answer to a HEAD does not say why.
+        // A HEAD response has no body to explain the error, so retry without requesting checksums.
         let is_rejected =
             |failure: &Failure| matches!(failure.error.code(), Some("AccessDenied" | "InvalidRequest"));
         if response.as_ref().is_err_and(is_rejected) {
@@ -186,7 +184,7 @@ impl HttpClient {
         call.sha256 = Some(sha256_of(body).await);
         call.body = Body::from(Bytes::from_owner(body.clone()));
         let response = self.send(call, true).await?;
-        // Answered, and not by S3: what became of the object is not known.
+        // A response without an ETag is not from S3, so the outcome is unknown.
         let headers = response.headers();
         let etag = etag(headers).ok_or_else(|| Failure::broken(true))?;
         Ok((Stored { etag, checksums: checksums(headers), served: served() }, version_id(headers)))
@@ -221,7 +219,7 @@ impl HttpClient {
         xml::buckets(&text).ok_or_else(unexpected)
     }
 
-    /// One page of versions, in whichever order they came, and where to go on.
+    /// Returns one page of versions, and the continuation token.
     pub(super) async fn list_versions(
         &self,
         bucket: &str,
@@ -336,7 +334,7 @@ impl HttpClient {
         let response = self.send(call, true).await?;
         let version = version_id(response.headers());
         let text = response_text(response, true).await?;
-        // A completion that takes long is answered 200, and its error stands in the body.
+        // A slow completion returns status 200 early, and reports any error in the body.
         if let Some(code) = text_of(&text, "Code") {
             return Err(rejection(code, text_of(&text, "Message").unwrap_or_default()).into());
         }
@@ -367,7 +365,7 @@ fn sort_key(entry: &Entry) -> &str {
     }
 }
 
-/// The text of an answer.
+/// Reads a response body as text.
 async fn response_text(response: Response<Incoming>, is_mutation: bool) -> Result<String, Failure> {
     let bytes = read_body(response.into_body()).await.map_err(|error| to_failure(error, is_mutation))?;
     String::from_utf8(bytes).map_err(|_| unexpected())

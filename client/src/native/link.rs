@@ -1,7 +1,6 @@
-//! One connection to a gateway, from its login to its end: requests on their way out, each known under its id until it is answered.
+//! One connection to a gateway, from login to close. Tracks each outstanding request by id until its response arrives.
 //!
-//! Invariant: what was granted for a request stays granted until the gateway answered it or the connection is dead: revoking it under
-//! a gateway that still writes or reads would cost every other request of the connection.
+//! Invariant: a request's grants stay valid until the gateway has responded or the connection is dead. Revoking one while the gateway still uses it would fail every other request on the connection.
 
 mod call;
 mod encryption;
@@ -32,23 +31,23 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout};
 
-/// A grant for a request ends by itself after so long; its connection is over before.
+/// Lifetime of a request's grant; longer than that of any connection.
 pub(super) const GRANT_EXPIRES: Duration = Duration::from_secs(24 * 3600);
-/// Longest range that is granted at once, bytes.
+/// Maximum size of one grant, in bytes.
 pub(super) const RANGE_BYTES_MAX: usize = 1 << 30;
 const SECONDS_PER_DAY: u64 = 24 * 3600;
 
-/// What the gateway says to one request.
+/// A message from the gateway for one request.
 pub(super) enum Event {
-    /// Memory for a chunk of a push.
+    /// The destination for a chunk of a pushed PUT.
     WriteHere(u32, Remote),
-    /// Some of a listing.
+    /// A batch of listing entries.
     Entries(Vec<Entry>),
-    /// Some of a listing of versions.
+    /// A batch of version listing entries.
     Versions(Vec<VersionEntry>),
-    /// The answer, and what was granted for it.
+    /// The final response, with the request's grants.
     Reply(Box<Reply>),
-    /// There will be none.
+    /// The connection died, so no response will come.
     Broken(RequestGrants),
 }
 
@@ -58,17 +57,17 @@ pub(super) struct Reply {
     pub(super) grants: RequestGrants,
 }
 
-/// What is granted for a request.
+/// The memory granted to the gateway for a request.
 #[derive(Default)]
 pub(super) struct RequestGrants {
     pub(super) into: Option<Grant<Open>>,
     pub(super) from: Vec<ReadGrant>,
-    /// Memory of a GPU, to read or to write.
+    /// GPU memory, granted for reading or writing.
     pub(super) on_device: Vec<DeviceGrant>,
 }
 
 impl RequestGrants {
-    /// What a GET was to be written to. Nobody writes to it any more.
+    /// Revokes a GET's write grant, and returns its buffer.
     pub(super) async fn into_buffer(self) -> Option<Buffer> {
         match self.into {
             Some(grant) => Some(grant.seal().await.into_buffer()),
@@ -77,7 +76,7 @@ impl RequestGrants {
     }
 }
 
-/// A request that nobody heard of, and what was granted for it.
+/// A request that failed before it was sent, with its grants.
 pub(super) struct NotStarted {
     pub(super) failure: Failure,
     pub(super) grants: RequestGrants,
@@ -90,13 +89,13 @@ impl From<NotStarted> for Failure {
 }
 
 pub(super) struct Pending {
-    /// At most 4 chunks, 16 messages of a listing and one answer wait in it: the protocol bounds what the gateway may say.
+    /// Bounded by the protocol to 4 chunks, 16 listing messages and one response.
     pub(super) events: mpsc::UnboundedSender<Event>,
     pub(super) grants: RequestGrants,
     pub(super) _permit: OwnedSemaphorePermit,
 }
 
-/// What the sending and the receiving side share.
+/// State shared by the senders and the receive task.
 pub(super) struct Core {
     pub(super) connection: Connection,
     state: Mutex<State>,
@@ -108,9 +107,9 @@ pub(super) struct State {
     pub(super) pending: HashMap<u32, Pending>,
     pub(super) slots: Vec<Slot>,
     pub(super) dead: bool,
-    /// The gateway stops: what runs goes on, and nothing new is served.
+    /// The gateway is shutting down: it completes requests in flight, but accepts no new ones.
     pub(super) is_stopping: bool,
-    /// Since when every answer was that the gateway cannot serve.
+    /// Start of the current run of `ServiceUnavailable` responses.
     pub(super) failing_since: Option<Instant>,
     last_id: u32,
 }
@@ -121,12 +120,12 @@ impl Core {
     }
 }
 
-/// A connection that has logged in.
+/// An authenticated connection.
 pub(crate) struct Link {
     pub(super) core: Arc<Core>,
     sealer: tokio::sync::Mutex<Sealer>,
     permits: Arc<Semaphore>,
-    /// Goes with requests of objects; the connection is encrypted then.
+    /// Sent with object requests; set only if the connection is encrypted.
     customer_key: Option<CustomerKey>,
     receive_task: JoinHandle<()>,
 }
@@ -139,7 +138,7 @@ impl Drop for Link {
             state.dead = true;
             std::mem::take(&mut state.pending)
         };
-        // After the connection's error state, so that no peer is surprised.
+        // Drop the grants only after closing the connection, so that the gateway does not hit revoked memory.
         let core = self.core.clone();
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
             runtime.spawn(async move {
@@ -231,7 +230,7 @@ impl Link {
         &self.core.carrier
     }
 
-    /// A request in the table of those that are not answered. It is not on its way yet.
+    /// Adds a request to the table of pending requests, without sending it.
     pub(super) async fn register_call(self: &Arc<Self>, grants: RequestGrants) -> Result<Call, NotStarted> {
         let permit = self.permits.clone().acquire_owned().await;
         let (events, received) = mpsc::unbounded_channel();
@@ -251,7 +250,7 @@ impl Link {
         Ok(Call { link: self.clone(), id, events: received, sent: false })
     }
 
-    /// A slot for a small PUT, if there is one now.
+    /// Takes a slot for a small PUT, if one is free.
     pub(super) fn take_slot(&self) -> Option<SlotGuard<'_>> {
         let slot = self.core.state().slots.pop()?;
         Some(SlotGuard { core: &self.core, slot, is_written: false })
@@ -280,7 +279,7 @@ impl Link {
         Ok(())
     }
 
-    /// Writes a message and, behind it, the object's bytes to a slot. `into` is as long as both.
+    /// Writes a message followed by the object's data to a slot. `into` must be exactly as long as both.
     async fn write_slot(
         &self,
         mut into: Buffer,
@@ -312,8 +311,7 @@ impl Link {
     }
 }
 
-/// A slot that one request is to be written to. If it is not, whatever the reason, the next one may use it: the gateway grants a slot
-/// anew only after it was written.
+/// Reserves a slot for one request. If it is dropped unwritten, the slot returns to the free list, since the gateway grants a slot again only after it was written.
 pub(super) struct SlotGuard<'a> {
     core: &'a Core,
     slot: Slot,
@@ -336,7 +334,7 @@ async fn message(connection: &Connection) -> Result<Bytes, Error> {
     }
 }
 
-/// The message in a frame, which is all of it.
+/// Authenticates and decodes a frame that contains exactly one message.
 pub(super) fn open(opener: &mut Opener, frame: &[u8]) -> Result<ToClient, Error> {
     match opener.open(frame) {
         Ok((message, [])) => {
@@ -354,7 +352,7 @@ fn frame(sealer: &Sealer, message: &[u8]) -> Result<Bytes, OperationError> {
     Ok(frame.freeze())
 }
 
-/// Of the system's numbers: a process that was forked goes on with those of its parent.
+/// Uses the OS generator, since a forked child would repeat its parent's user-space random numbers.
 fn nonce() -> [u8; 32] {
     UnwrapErr(SysRng).random()
 }

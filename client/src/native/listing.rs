@@ -1,4 +1,4 @@
-//! Listings, as they stream in.
+//! Streaming object listings.
 
 use super::config::ListOptions;
 use super::error::{Error, Failure, unexpected};
@@ -11,7 +11,7 @@ use std::sync::Arc;
 use tenfour_types::native::{Entry, LIST_WINDOW_MAX, Operation, Response, ToGateway};
 
 impl Client {
-    /// Lists keys, and holds them in memory: bound `most`, or use [`Client::list_each`].
+    /// Lists keys into memory. Limit the result with `most`, or use [`Client::list_each`].
     pub async fn list(&self, bucket: &str, options: &ListOptions) -> Result<Listed, Error> {
         let mut attempts = Attempts::new(self, RetrySafety::ReadOnly);
         let call = |route| async move {
@@ -26,8 +26,7 @@ impl Client {
         self.with_retries(&mut attempts, call).await
     }
 
-    /// Lists keys, handing them on as they come; the gateway waits for `take`. Not tried again once the first came. Returns where to go
-    /// on, when there is more.
+    /// Lists keys, passing each batch to `on_entries`, which applies backpressure to the gateway. Not retried after the first batch. Returns the continuation token, if there are more keys.
     pub async fn list_each(
         &self,
         bucket: &str,
@@ -72,7 +71,7 @@ impl Client {
         self.stream_over(link, bucket, options, on_entries).await
     }
 
-    /// A listing of either kind: `take` says how many entries an event brought, if it is one of those that are expected.
+    /// Streams a listing of objects or versions. `on_entries` returns the number of entries in an event, or `None` if it is of the wrong kind.
     pub(super) async fn stream_over(
         &self,
         link: &Arc<Link>,

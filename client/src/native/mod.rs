@@ -1,9 +1,6 @@
-//! The SDK: S3 over RDMA by the native protocol, and the same calls over HTTP where there is no RDMA.
+//! The SDK: S3 over RDMA with the native protocol, and the same calls over HTTP where RDMA is unavailable.
 //!
-//! A [`Client`] owns registered memory of the size that its user chose, keeps one connection to one gateway, on which any number of calls
-//! may run at once, and makes a new one when it breaks, will end soon, or its gateway stops. Object bytes move by one-sided operations
-//! between buffers of that memory and the gateway's; they can also be the caller's own ([`Client::adopt`]), or lie on a GPU
-//! ([`Client::adopt_device`]). [`retry`] says what is sent again, and why that is safe.
+//! A [`Client`] owns a pool of registered memory of a configurable size, and one connection to one gateway, which carries any number of concurrent calls. It reconnects when the connection breaks or is about to expire, or when its gateway shuts down. Object data moves by one-sided operations between the gateway's memory and pool buffers, the caller's own memory ([`Client::adopt`]), or GPU memory ([`Client::adopt_device`]). [`retry`] explains which calls are retried, and why that is safe.
 //!
 //! ```no_run
 //! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
@@ -68,7 +65,7 @@ use tenfour_gpu::CudaDevices;
 use tenfour_rdma::{ClusterKey, Domain, DomainConfig, Provider, nearest_first};
 use tenfour_types::native::PUBLIC_HANDSHAKE_KEY;
 
-/// A client of one cluster, for one user. A clone is the same client.
+/// A client for one cluster and one user. Clones share the connection and memory.
 #[derive(Clone)]
 pub struct Client {
     inner: Arc<Inner>,
@@ -79,15 +76,14 @@ struct Inner {
     domain: Domain,
     http: Option<HttpClient>,
     shared_link: Mutex<SharedLink>,
-    /// Out of and into memory of the caller.
+    /// Bytes copied to or from caller memory.
     copied_bytes: AtomicU64,
-    /// Where memory of the caller was found.
+    /// The CUDA devices on which caller memory was found.
     cuda: CudaDevices,
 }
 
 impl Client {
-    /// Registers memory and connects to the first gateway that can be reached; over HTTP alone when there is none and the
-    /// configuration allows it. Else it is tried again as a call is, for [`ClientConfig::connect_deadline`].
+    /// Registers memory and connects to the first reachable gateway. If there is none, falls back to HTTP if configured, or else retries like a call for up to [`ClientConfig::connect_deadline`].
     pub async fn connect(mut config: ClientConfig) -> Result<Self, Error> {
         config.resolve_encryption()?;
         config.endpoints = nearest_first(config.endpoints);
@@ -105,14 +101,14 @@ impl Client {
             endpoint.provider().available().map_err(unusable)?;
         }
         if providers.is_empty() || (config.fallback_http.is_some() && !providers.contains(&Provider::Tcp)) {
-            // For memory alone.
+            // The domain needs a provider even if it only supplies the memory pool.
             providers.push(Provider::Tcp);
         }
         let key = ClusterKey::from_bytes(PUBLIC_HANDSHAKE_KEY);
         let mut domain = DomainConfig::with_providers(providers, "client", key, config.pool_bytes);
         domain.tunables = config.tunables.clone();
         (domain.encryption, domain.encrypts_payloads) = (config.encryption, true);
-        // A device that does not take the memory is as good as one that is not there.
+        // Treat a device that cannot register the memory as absent.
         let domain = Domain::open_with_fallback(domain, &[Provider::Verbs]);
         let domain = domain.map_err(|error| Error::Config(error.to_string()))?;
         let http = config.fallback_http.as_ref().map(|url| HttpClient::new(url, &config)).transpose()?;
@@ -130,17 +126,17 @@ impl Client {
         Ok(client)
     }
 
-    /// Registered memory of `bytes`, as soon as there is so much.
+    /// Leases a buffer of `bytes` from the registered pool, waiting until enough is free.
     pub async fn buffer(&self, bytes: usize) -> Result<Buffer, Error> {
         Ok(self.inner.domain.pool().lease(bytes).await?)
     }
 
-    /// Registered memory that nobody holds now, bytes.
+    /// Returns the number of free bytes in the registered pool.
     pub fn free_bytes(&self) -> usize {
         self.inner.domain.pool().free_bytes()
     }
 
-    /// What carries calls now: `shm`, `tcp` or `verbs`, or `http`.
+    /// Returns the current transport: `shm`, `tcp`, `verbs` or `http`.
     pub async fn transport(&self) -> Result<String, Error> {
         let mut attempts = Attempts::new(self, RetrySafety::ReadOnly);
         loop {
@@ -156,7 +152,7 @@ impl Client {
         &self.inner.config
     }
 
-    /// How long an answer is waited for that so many bytes are moved for.
+    /// Returns the response timeout for a call that transfers `bytes`.
     pub(crate) fn response_timeout(&self, bytes: usize) -> Duration {
         crate::response_timeout(self.config().answer_deadline, bytes as u64)
     }

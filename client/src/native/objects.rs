@@ -1,4 +1,4 @@
-//! Objects: get, head, delete. Storing them is in `put`.
+//! GET, HEAD and DELETE of objects. PUT is in `put`.
 
 use super::config::GetOptions;
 use super::digest::blake3_of;
@@ -12,7 +12,6 @@ use std::sync::Arc;
 use tenfour_rdma::{Buffer, GrantError};
 use tenfour_types::native::{Operation, Precondition, Read, Request, Response};
 
-/// A request of an object.
 pub(super) fn object_request(bucket: &str, key: &str, operation: Operation) -> Request {
     Request { bucket: bucket.to_owned(), key: key.to_owned(), expected_owner: None, operation }
 }
@@ -24,9 +23,9 @@ impl From<&GetOptions> for Read {
 }
 
 impl Client {
-    /// Reads an object, or a range of it, to the beginning of a buffer, which comes back in any case but one: when this future is
-    /// dropped, it returns to the client's memory once the gateway is done with it. What it holds after an error is nothing in
-    /// particular. A range longer than the buffer is refused with `InvalidRequest`, an empty one with `InvalidArgument`.
+    /// Reads an object, or a range of it, into the start of a buffer.
+    ///
+    /// The buffer is returned on both success and failure; after a failure its content is unspecified. If this future is dropped, the buffer goes back to the client's pool once the gateway has finished with it. A range longer than the buffer is rejected with `InvalidRequest`, and an empty one with `InvalidArgument`.
     pub async fn get_object(
         &self,
         bucket: &str,
@@ -74,7 +73,7 @@ impl Client {
         self.get_range(link, (bucket, key), (into, all), options).await
     }
 
-    /// Reads to a part of the buffer.
+    /// Reads into the given range of the buffer.
     pub(super) async fn get_range(
         &self,
         link: &Arc<Link>,
@@ -102,7 +101,7 @@ impl Client {
         match call.reply(self.response_timeout(bytes)).await {
             Ok(Reply { fabric, result, grants }) => {
                 let Some(grant) = grants.into else { return (None, Err(Failure::broken(false))) };
-                // Nobody can change the bytes from here on.
+                // Sealing revokes the grant, so the gateway can no longer modify the bytes.
                 let buffer = grant.seal().await.into_buffer();
                 let served = Served { carrier: link.carrier().to_owned(), fabric };
                 let got = match result {
@@ -117,7 +116,7 @@ impl Client {
         }
     }
 
-    /// What is known of an object.
+    /// Returns an object's metadata.
     pub async fn head_object(&self, bucket: &str, key: &str, options: &GetOptions) -> Result<Head, Error> {
         let mut attempts = Attempts::new(self, RetrySafety::ReadOnly);
         let call = |route| async move {
@@ -146,7 +145,7 @@ impl Client {
         }
     }
 
-    /// Removes an object; succeeds when there is none, unless a condition wants one.
+    /// Deletes an object. Succeeds if the object does not exist, unless the precondition requires it to.
     pub async fn delete_object(
         &self,
         bucket: &str,
@@ -156,7 +155,7 @@ impl Client {
         self.delete_resource(bucket, key, precondition, false).await.map(drop)
     }
 
-    /// The same, in a bucket that may come with what is asked of versions. `is_version`: one that goes for ever, and never comes again.
+    /// Like `delete_object`, but `bucket` may carry a version selector. `is_version` means that the request deletes a version whose id is never reused, so it is safe to retry.
     pub(super) async fn delete_resource(
         &self,
         bucket: &str,
@@ -188,7 +187,7 @@ impl Client {
         }
     }
 
-    /// A request that is answered by one message and moves no bytes.
+    /// Sends a request that transfers no data and has a single response message.
     pub(super) async fn simple_request(
         &self,
         link: &Arc<Link>,
@@ -204,7 +203,7 @@ impl Client {
     }
 }
 
-/// What an answer says was written to so many bytes of memory, and the digest that they have then.
+/// Parses the response to a read into a buffer of `capacity` bytes. Returns the result and the expected digest of the data.
 pub(super) fn parse_read_response(
     response: Response,
     capacity: usize,

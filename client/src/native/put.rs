@@ -1,4 +1,4 @@
-//! Storing objects and parts: in a slot, by push or by pull.
+//! Uploads of objects and parts, in one of three modes: inline in a slot, push, or pull.
 
 use super::config::{PutMode, PutOptions, PutTarget};
 use super::digest::blake3_of;
@@ -18,12 +18,11 @@ use tenfour_types::native::{
 use tenfour_types::{Scaled as _, Wire as _};
 use tokio::time::timeout;
 
-/// What was stored, and what the version is called, if that was asked and there is one.
+/// The result of a PUT, and the new version's id if it was requested and the bucket is versioned.
 pub(super) type StoredVersion = (Stored, Option<String>);
 
 impl Client {
-    /// Stores all bytes of `body` as an object. When it returns, the object is durable and visible. Dropping the future does not undo
-    /// it: the object is there as a whole or not at all.
+    /// Stores `body` as an object. On success, the object is durable and visible. Dropping the future does not undo the PUT: the object is stored either completely or not at all.
     pub async fn put_object(
         &self,
         bucket: &str,
@@ -34,7 +33,7 @@ impl Client {
         Ok(self.put_resource(bucket, key, body, options).await?.0)
     }
 
-    /// The same, in a bucket that may come with what is asked of versions.
+    /// Like `put_object`, but `bucket` may carry a version selector.
     pub(super) async fn put_resource(
         &self,
         bucket: &str,
@@ -46,7 +45,7 @@ impl Client {
         self.put(&mut attempts, PutCall { target: PutTarget::Object, bucket, key, options }, body).await
     }
 
-    /// How often an object may be sent.
+    /// Returns the retry state for a PUT with these options.
     pub(super) fn put_attempts(&self, options: &PutOptions) -> Attempts {
         let is_conditional = matches!(options.precondition, Precondition::Absent | Precondition::Match(_));
         let is_safe = is_conditional || self.config().retry.overwrite;
@@ -85,7 +84,7 @@ impl Client {
     }
 }
 
-/// What is to become of some bytes.
+/// The destination and options of a PUT.
 #[derive(Clone, Copy)]
 pub(super) struct PutCall<'a> {
     pub(super) target: PutTarget<'a>,
@@ -102,7 +101,7 @@ impl PutCall<'_> {
         Ok(())
     }
 
-    /// The request to store so many bytes with this digest.
+    /// Builds the request for a body of this size and digest.
     pub(super) fn request(&self, bytes: usize, digest: [u8; 32], mode: TransferMode) -> Request {
         let options = self.options;
         let content = Content {
@@ -127,7 +126,7 @@ impl PutCall<'_> {
     }
 }
 
-/// One try.
+/// A single attempt of a PUT over RDMA.
 struct PutAttempt<'a> {
     client: &'a Client,
     link: Arc<Link>,
@@ -154,7 +153,7 @@ impl PutAttempt<'_> {
         self.put_call.request(self.body.len(), self.digest, mode)
     }
 
-    /// One WRITE with everything; `None` when the object is too large, or no slot or memory for a copy is free now.
+    /// Sends the request and body in a single WRITE. Returns `None` if the object is too large, or if no slot or copy buffer is free.
     async fn in_slot(&self) -> Result<Option<StoredVersion>, Failure> {
         if self.body.len() >= SLOT_BYTES {
             return Ok(None);
@@ -182,7 +181,7 @@ impl PutAttempt<'_> {
             let grant = self.link.core.connection.grant_read(self.body.clone(), range, GRANT_EXPIRES);
             let grant = match grant {
                 Ok(grant) => grant,
-                // The gateway reads nothing over a connection that encrypts, and not all memory of the caller.
+                // Fall back to push: the gateway cannot READ over an encrypted connection, or from some kinds of caller memory.
                 Err(GrantError::NotShared) => return self.push().await,
                 Err(GrantError::NoResources) if self.body.is_host() => return self.push().await,
                 Err(error) => return Err(error.into()),
@@ -211,7 +210,7 @@ impl PutAttempt<'_> {
                     let sendable = timeout(deadline, self.client.sendable(&self.link, source)).await;
                     let source = sendable.map_err(|_| Error::Memory(LeaseError::Overloaded))??;
                     written += bytes;
-                    // Nothing is committed before the last byte is there.
+                    // The gateway commits nothing until it has the last byte.
                     let sent = call.write(source, to, chunk).await;
                     sent.map_err(|_| Failure::broken(written == self.body.len()))?;
                 }
@@ -227,7 +226,7 @@ impl PutAttempt<'_> {
     }
 }
 
-/// What a gateway says that has all that it needs to store so many bytes.
+/// Waits for the gateway's response once it has access to the whole body.
 pub(super) async fn await_stored(
     client: &Client,
     link: &Link,

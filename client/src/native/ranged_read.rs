@@ -1,4 +1,4 @@
-//! Objects that are read by several GETs: all of one version, or all of them again.
+//! Reads an object with several GETs that are pinned to one version. If the object changes, the whole read is retried.
 
 use super::config::GetOptions;
 use super::error::{Error, Failure, buffer_too_small, unexpected};
@@ -9,14 +9,14 @@ use std::ops;
 use std::sync::Arc;
 use tenfour_types::native::{Conditions, Range, Tag};
 
-/// One version of an object, or the range of it that is wanted.
+/// One version of an object, and the range of it to read.
 pub(super) struct PinnedVersion {
     head: Head,
     bytes: usize,
 }
 
 impl PinnedVersion {
-    /// What is there now, if there is room for it.
+    /// Pins the current version. Fails if the range does not fit in `capacity` bytes.
     pub(super) async fn find(
         client: &Client,
         link: &Arc<Link>,
@@ -27,14 +27,14 @@ impl PinnedVersion {
         Self::from_head(client.head_over(link, bucket, key, options).await?, capacity)
     }
 
-    /// That of which this is known.
+    /// Pins the version that `head` describes.
     pub(super) fn from_head(head: Head, capacity: usize) -> Result<Self, Failure> {
         let count = head.range.1.saturating_sub(head.range.0);
         let bytes = usize::try_from(count).ok().filter(|bytes| *bytes <= capacity);
         Ok(Self { head, bytes: bytes.ok_or_else(|| buffer_too_small(count, capacity))? })
     }
 
-    /// Its pieces, as they lie in the caller's memory.
+    /// Splits the range into chunks, given as offsets in the caller's buffer.
     pub(super) fn chunks(&self, max_len: usize) -> impl Iterator<Item = ops::Range<usize>> + use<> {
         let bytes = self.bytes;
         (0..bytes).step_by(max_len).map(move |begin| begin..bytes.min(begin + max_len))
@@ -45,7 +45,7 @@ impl PinnedVersion {
         (first + chunk.start as u64, first + chunk.end as u64)
     }
 
-    /// Asks for a piece of this version and of no other.
+    /// Returns options that request a chunk of this version only.
     pub(super) fn options(&self, chunk: &ops::Range<usize>) -> GetOptions {
         let (first, end) = self.range(chunk);
         let matches = Some(Tag::OneOf(vec![self.head.object.etag]));
@@ -53,12 +53,12 @@ impl PinnedVersion {
         GetOptions { range: Range::From(first, Some(end)), conditions, ..GetOptions::default() }
     }
 
-    /// Whether that piece has come.
+    /// Checks the result of reading a chunk.
     pub(super) fn check(&self, chunk: &ops::Range<usize>, got: Result<Got, Failure>) -> Result<(), Failure> {
         match got {
             Ok(got) if got.range == self.range(chunk) => Ok(()),
             Ok(_) => Err(unexpected()),
-            // It was replaced meanwhile: all of it is read again.
+            // The object was replaced in the meantime, so restart the whole read.
             Err(Failure { error: Error::Refused(error), .. }) if error.code == "PreconditionFailed" => {
                 Err(Failure::broken(false))
             }
@@ -66,7 +66,7 @@ impl PinnedVersion {
         }
     }
 
-    /// All pieces have come.
+    /// Returns the result of the whole read, once all chunks have arrived.
     pub(super) fn into_result(self) -> Got {
         let Head { object, range, served } = self.head;
         Got { object, range, bytes: self.bytes, served }
@@ -74,7 +74,7 @@ impl PinnedVersion {
 }
 
 impl Client {
-    /// Reads what is too long for one GET where it is to lie, in ranges of at most `longest` bytes.
+    /// Reads an object that is too large for one GET directly into the buffer, in ranges of at most `max_len` bytes.
     pub(super) async fn get_by_ranges(
         &self,
         link: &Arc<Link>,

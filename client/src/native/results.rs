@@ -1,105 +1,105 @@
-//! What calls return.
+//! Result types of the client's calls.
 
 use super::config::GetOptions;
 use super::error::{Failure, unexpected};
 use tenfour_types::native::{Entry, ObjectInfo, Range, VersionEntry};
 use tenfour_types::{Checksum, ETag};
 
-/// What carried a call.
+/// The transports that carried a call.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Served {
-    /// Between client and gateway: `shm`, `tcp`, `verbs` or `http`.
+    /// Transport between client and gateway: `shm`, `tcp`, `verbs` or `http`.
     pub carrier: String,
-    /// Between gateway and nodes, as far as the gateway tells.
+    /// Transport between gateway and nodes, if the gateway reports it.
     pub fabric: String,
 }
 
-/// The bytes of an object are in the caller's buffer.
+/// Result of a GET. The data is in the caller's buffer.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Got {
-    /// The object.
+    /// The object's metadata.
     pub object: ObjectInfo,
-    /// The range that was read, first and past the last.
+    /// The byte range that was read; the end is exclusive.
     pub range: (u64, u64),
-    /// How many bytes of the buffer are the object's.
+    /// Number of bytes written to the buffer.
     pub bytes: usize,
-    /// What carried it.
+    /// The transports used.
     pub served: Served,
 }
 
-/// What is known of an object.
+/// Result of a HEAD.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Head {
-    /// The object.
+    /// The object's metadata.
     pub object: ObjectInfo,
     /// The range that a GET would read.
     pub range: (u64, u64),
-    /// What carried it.
+    /// The transports used.
     pub served: Served,
 }
 
-/// An object or a part is durable.
+/// Result of durably storing an object or a part.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Stored {
-    /// Its ETag.
+    /// ETag of the object or part.
     pub etag: ETag,
-    /// Its checksums, verified or computed.
+    /// Checksums that the gateway verified or computed.
     pub checksums: Vec<Checksum>,
-    /// What carried it.
+    /// The transports used.
     pub served: Served,
 }
 
-/// An upload became an object.
+/// Result of completing a multipart upload.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Completed {
-    /// Its ETag.
+    /// ETag of the object.
     pub etag: ETag,
-    /// Its checksum; not told when it had been completed before.
+    /// Checksum of the object; not reported if the upload had already been completed.
     pub checksum: Option<Checksum>,
-    /// What carried it.
+    /// The transports used.
     pub served: Served,
 }
 
-/// What became of an object or a version that was removed.
+/// Result of deleting an object or a version.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Deleted {
-    /// The delete marker that was made, or the version that is gone; `None` in a bucket that keeps no versions.
+    /// Id of the delete marker that was created, or of the version that was deleted; `None` in an unversioned bucket.
     pub version_id: Option<String>,
-    /// Whether that is a marker.
+    /// Whether `version_id` refers to a delete marker.
     pub is_marker: bool,
 }
 
-/// A bucket.
+/// An entry in the list of buckets.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Bucket {
-    /// Its name.
+    /// The bucket's name.
     pub name: String,
-    /// When it was created, milliseconds since 1970.
+    /// Creation time, in milliseconds since the Unix epoch.
     pub created_ms: u64,
 }
 
 /// A listing of versions.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ListedVersions {
-    /// Versions, delete markers and common prefixes, in the order of keys, and the newest of a key first.
+    /// Versions, delete markers and common prefixes, ordered by key and then newest first.
     pub entries: Vec<VersionEntry>,
-    /// Where to go on (`From::Token`), when there is more.
+    /// Continuation token (`From::Token`), if there are more entries.
     pub next: Option<String>,
 }
 
-/// A listing.
+/// A listing of objects.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Listed {
     /// Keys and common prefixes, in order.
     pub entries: Vec<Entry>,
-    /// Where to go on (`From::Token`), when there is more.
+    /// Continuation token (`From::Token`), if there are more entries.
     pub next: Option<String>,
-    /// What carried it.
+    /// The transports used.
     pub served: Served,
 }
 
 impl Got {
-    /// The same, if it is the range that was asked for.
+    /// Fails unless the returned range is the one that was requested.
     pub(super) fn check_range(self, options: &GetOptions) -> Result<Self, Failure> {
         let size = self.object.size;
         let all = (0, size);
@@ -109,7 +109,7 @@ impl Got {
             Range::Last(bytes) => (size.saturating_sub(bytes), size),
             Range::Part(_) => self.range,
         };
-        // Of another object than it was to be, all is sent.
+        // If `If-Range` does not match, the whole object is returned.
         let is_expected = self.range == requested || (options.if_range.is_some() && self.range == all);
         if is_expected { Ok(self) } else { Err(unexpected()) }
     }

@@ -1,29 +1,22 @@
-//! What is sent again when a try failed, and why that is safe.
+//! Retry policy: which failed calls are retried, and why that is safe.
 //!
-//! A try that failed *before* its request was on its way, and one that the gateway refused with "later", did nothing: the call is made
-//! again, whatever it is. When the connection broke *after* the request was sent, or the gateway says that it does not know the
-//! outcome, the change was made wholly or not at all, or will still be made. Then:
+//! An attempt that failed *before* its request was sent, or that the gateway rejected with a retryable error, had no effect, so any call can be retried. If the connection broke *after* the request was sent, or the gateway reports an unknown outcome, the change was applied completely or not at all, or may still be applied. In that case:
 //!
-//! | call | again? | because |
+//! | call | retried? | reason |
 //! |---|---|---|
 //! | GET, HEAD, LIST | yes | it changes nothing |
-//! | PUT or DELETE with `If-Match`, PUT with `If-None-Match: *` | yes | the second does not undo what somebody else wrote after the first: then its condition does not hold. Unless they put back just what the condition names, as an ETag is one of content: an object of the same bytes, or none, is what the caller agreed to replace |
-//! | PUT without a condition, or with `If-Match: *` | no, unless `RetryPolicy::overwrite` | between the two somebody else may have written, and been told so; the second would undo that. The caller gets [`super::Error::OutcomeUnknown`] |
-//! | DELETE without a condition | no, unless `RetryPolicy::overwrite` | the same: it would remove what somebody else wrote |
-//! | a push that broke before its last chunk was written | yes, whatever its condition | the gateway commits nothing before it has every byte |
-//! | upload a part | yes | the same number of the same upload with the same bytes; an upload's id is its creator's alone |
-//! | complete an upload | yes | completing again what was completed answers as before and changes nothing |
-//! | abort an upload | yes | that there is no such upload then means that it is gone |
-//! | create an upload | yes | the first may have made an upload that nobody knows: it holds no bytes, and goes with the bucket, or when somebody lists and aborts it |
+//! | PUT or DELETE with `If-Match`, PUT with `If-None-Match: *` | yes | the retry cannot undo another client's intervening write, because its precondition would fail. The exception is a write that restores exactly the state in the precondition (ETags depend only on content), which the caller has agreed to replace |
+//! | PUT without a precondition, or with `If-Match: *` | only with `RetryPolicy::overwrite` | the retry could overwrite another client's acknowledged write. The caller gets [`super::Error::OutcomeUnknown`] |
+//! | DELETE without a precondition | only with `RetryPolicy::overwrite` | likewise, it could delete another client's write |
+//! | a push that broke before its last chunk was written | yes, with any precondition | the gateway commits nothing until it has every byte |
+//! | upload a part | yes | it stores the same bytes under the same part number, and only the upload's creator uses its id |
+//! | complete an upload | yes | completing it again returns the same result and changes nothing |
+//! | abort an upload | yes | `NoSuchUpload` on a retry means that the abort succeeded |
+//! | create an upload | yes | the first attempt may leave an orphaned upload, which holds no data, and is removed with the bucket or by listing and aborting it |
 //!
-//! Once the outcome of one try is unknown, what refuses a later one tells nothing of it: whether the condition does not hold because the
-//! first try was made or because of somebody else, or the user was disabled in between, the caller gets
-//! [`super::Error::OutcomeUnknown`]. Only that what was to be removed is not there says that it is done.
+//! Once an attempt has had an unknown outcome, the rejection of a later attempt does not resolve it: a precondition may fail because of the first attempt or because of another client, and the user may have been disabled in between. The caller gets [`super::Error::OutcomeUnknown`]. The only exception is a removal whose target no longer exists, which counts as success.
 //!
-//! A gateway that restarts is away for seconds: tries go on for `RetryPolicy::patience` after the first that failed, and only then
-//! are they counted. Before anybody has answered a client, its addresses may be wrong, and there is no more patience than
-//! `ClientConfig::connect_deadline`. The pauses double up to a second, with chance in them, so that clients that lost the same gateway do
-//! not come back as one.
+//! A gateway restart takes seconds, so retries continue for `RetryPolicy::patience` after the first failure, and only then count against the attempt limit. Until the client has had a first response its addresses may be wrong, so that time is capped at `ClientConfig::connect_deadline`. The backoff doubles up to one second, with jitter, so that clients that lost the same gateway do not all reconnect at once.
 
 use super::error::{Error, Failure};
 use super::{Client, ClientConfig, Route};
@@ -34,28 +27,28 @@ use tokio::time::Instant;
 /// Longest pause between two attempts.
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
 
-/// Whether a call may be made again when its outcome is unknown.
+/// Whether a call may be retried when its outcome is unknown.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum RetrySafety {
-    /// It changes nothing: there is no outcome to be unknown.
+    /// The call changes nothing, so its outcome is never unknown.
     ReadOnly,
-    /// It cannot do harm.
+    /// Retrying is harmless.
     Safe,
-    /// It could undo what somebody else did.
+    /// Retrying could undo another client's write.
     Unsafe,
 }
 
-/// Counts the tries of one call.
+/// Retry state of one call.
 pub(super) struct Attempts {
     safety: RetrySafety,
     remaining: u32,
     timeout: Duration,
     backoff: Duration,
-    /// When the first failed.
+    /// Time of the first failure.
     failing_since: Option<Instant>,
-    /// A try may have made the change.
+    /// Whether any attempt may have applied the change.
     may_have_happened: bool,
-    /// The code with which the last try was refused.
+    /// Error code of the last attempt.
     last_error_code: Option<String>,
 }
 
@@ -74,11 +67,11 @@ impl Attempts {
         }
     }
 
-    /// Waits, and returns for the next try; fails when there is none.
+    /// Backs off before the next attempt, or returns the final error if the call must not be retried.
     pub(super) async fn wait_for_retry(&mut self, failure: Failure) -> Result<(), Error> {
         let is_within_timeout = self.failing_since.is_some_and(|since| since.elapsed() < self.timeout);
         self.failing_since.get_or_insert_with(Instant::now);
-        // No gateway is away that sends wrong bytes.
+        // Corrupt data does not indicate a restarting gateway, so it always counts as an attempt.
         self.remaining -= u32::from(!is_within_timeout || matches!(failure.error, Error::Corrupt));
         let may_have_happened = failure.may_have_happened && self.safety != RetrySafety::ReadOnly;
         self.may_have_happened |= may_have_happened;
@@ -93,15 +86,14 @@ impl Attempts {
         Ok(())
     }
 
-    /// Whether the outcome of a try was unknown and another was then refused with this code.
+    /// Whether an attempt had an unknown outcome, and a later one was rejected with this code.
     pub(super) fn retry_failed_with(&self, code: &str) -> bool {
         self.may_have_happened && self.last_error_code.as_deref() == Some(code)
     }
 }
 
 impl Client {
-    /// Makes a call until it succeeds, fails for good, or has been tried often enough. No `AsyncFnMut`: of a future with one in it that borrows,
-    /// the compiler does not see that it is `Send`, and no task could make the call.
+    /// Repeats a call until it succeeds, fails permanently, or runs out of attempts. Avoids `AsyncFnMut`, because the compiler cannot prove that a future holding a borrowing one is `Send`, so the call could not be spawned.
     pub(super) async fn with_retries<'a, T, C: Future<Output = Result<T, Failure>>>(
         &'a self,
         attempts: &mut Attempts,

@@ -1,7 +1,6 @@
-//! The connection that all calls share: who makes it, and when another takes its place.
+//! The connection shared by all calls of a client: how it is established and replaced.
 //!
-//! One task makes it, for everybody who waits. A call that has another way, HTTP or the connection that is to be replaced, does not wait
-//! for long. What runs on a connection when it is replaced goes on to its end there.
+//! A single task connects on behalf of all waiting calls. A call that has a fallback (HTTP, or the connection being replaced) waits only briefly. Calls in flight on a replaced connection run to completion on it.
 
 use super::config::ClientConfig;
 use super::error::{Error, Failure};
@@ -18,39 +17,39 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
-/// After no gateway could be reached, calls that have another way take it for so long before one is tried again.
+/// After a failed connect, calls that have a fallback use it for this long before the next attempt.
 const RECONNECT_INTERVAL: Duration = Duration::from_secs(5);
-/// So long after somebody began to make a connection, those calls wait for it no more.
+/// Calls that have a fallback wait for a connect until this long after it started.
 const FALLBACK_TIMEOUT: Duration = Duration::from_secs(1);
-/// An hour before the gateway ends a session, whatever runs on it.
+/// Replace a connection one hour before the gateway ends its session, which would abort calls in flight.
 const REPLACE_AFTER: Duration = Duration::from_millis(SESSION_MS_MAX - 3_600_000);
 
-/// How a call travels.
+/// The transport chosen for a call.
 pub(crate) enum Route<'a> {
     Rdma(Arc<Link>),
     Http(&'a HttpClient),
 }
 
-/// The connection that calls use now, and the state from which the next one is made.
+/// The current connection, and the state needed to establish the next one.
 #[derive(Default)]
 pub(super) struct SharedLink {
     link: Option<Arc<Link>>,
     /// When the link has to be replaced.
     pub(super) replace_at: Option<Instant>,
-    /// The endpoint that let us in the last time.
+    /// Index of the endpoint that last accepted a connection.
     endpoint: usize,
     connecting: Option<Connecting>,
-    /// A gateway has let us in.
+    /// Whether any gateway has ever accepted a connection.
     has_connected: bool,
-    /// When a gateway in trouble was left for another.
+    /// Time of the last failover from an unhealthy gateway.
     last_failover: Option<Instant>,
-    /// When no gateway could be reached, if that was so the last time.
+    /// Time of the last connect, if it failed.
     last_connect_failure: Option<Instant>,
-    /// What is left of the connections that were made: each until it has let go of memory.
+    /// All connections that may still hold memory, including replaced ones.
     connections: Vec<Weak<Core>>,
 }
 
-/// A connection that is being made.
+/// A connect in progress.
 #[derive(Clone)]
 struct Connecting {
     since: Instant,
@@ -58,24 +57,21 @@ struct Connecting {
 }
 
 impl Connecting {
-    /// Waits for it.
     async fn wait(mut self) -> Result<Arc<Link>, Error> {
-        // The task that makes it may have ended with its runtime: then what stands there from the beginning is the result.
+        // If the connecting task was dropped with its runtime, the channel's initial error is the result.
         let _ = self.result.changed().await;
         self.result.borrow().clone()
     }
 }
 
 impl SharedLink {
-    /// Endpoints in the order in which they are tried, beginning with the one that let us in the last time. What is to replace a connection
-    /// that still serves is made there or not at all: a gateway that has no room for a second one is no reason to go elsewhere. It is asked
-    /// again until it has, or the session has ended.
+    /// Returns the endpoints to try, starting with the last one that accepted a connection. A working connection is replaced only at the same endpoint: that its gateway has no capacity for a second one is no reason to switch. The client retries there until it succeeds or the session ends.
     fn order(&self, endpoints: &[Endpoint]) -> Vec<(usize, Endpoint)> {
         let count = if self.link.is_some() { 1 } else { endpoints.len() };
         endpoints.iter().cloned().enumerate().cycle().skip(self.endpoint).take(count).collect()
     }
 
-    /// Leaves a gateway that has served nothing for a while for the next one. Not again soon: what it cannot do may be nobody's to do.
+    /// Switches to the next gateway if the current one has been failing for a while. Rate-limited, because the failure may affect all gateways.
     fn fail_over_if_unhealthy(&mut self, endpoints: usize) {
         let since = self.link.as_ref().and_then(|link| link.core.state().failing_since);
         let is_unhealthy = since.is_some_and(|since| since.elapsed() >= FALLBACK_TIMEOUT.scaled());
@@ -108,7 +104,7 @@ impl Inner {
         self.shared_link.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Makes a connection as long as somebody wants it.
+    /// Spawns a task that connects, and that gives up once no caller is interested in the result.
     fn connect(self: &Arc<Self>, shared: &mut SharedLink) -> Connecting {
         let (sender, result) = watch::channel(Err(Error::Broken));
         let connecting = Connecting { since: Instant::now(), result };
@@ -123,7 +119,7 @@ impl Inner {
             if let Some(inner) = inner.upgrade() {
                 inner.shared_link().record_result(&result);
             }
-            // Nobody may wait any more.
+            // There may be no waiters left.
             let _ = sender.send(result.map(|(link, _)| link));
         });
         connecting
@@ -131,8 +127,7 @@ impl Inner {
 }
 
 impl Client {
-    /// Ends the connection, and those that it replaced and that still have something to do. Calls that run fail, later ones make a new
-    /// one.
+    /// Closes the connection, and any replaced connections that are still in use. Calls in flight fail; later calls reconnect.
     pub async fn disconnect(&self) {
         let (link, connections) = {
             let mut shared = self.inner.shared_link();
@@ -144,27 +139,26 @@ impl Client {
         drop(link);
     }
 
-    /// By these descriptors gateways learn that this process is gone. They are to be closed in a child after a fork, which can do nothing else
-    /// with this client: a gateway would take a parent that was killed for alive as long as the child lives.
+    /// Returns the file descriptors by which gateways detect that this process has exited. A forked child must close them, and must not otherwise use this client: if the parent were killed, gateways would consider it alive for as long as the child lives.
     pub fn lifelines(&self) -> Vec<RawFd> {
-        // A thread that the child does not have may hold it.
+        // After a fork, the lock may be held by a thread that does not exist in the child.
         let Ok(shared) = self.inner.shared_link.try_lock() else { return Vec::new() };
         let open = shared.connections.iter().filter_map(Weak::upgrade);
         open.map(|core| core.connection.liveness_fd().as_raw_fd()).collect()
     }
 
-    /// Whether anybody has answered yet, over RDMA or HTTP.
+    /// Whether any server has responded yet, over RDMA or HTTP.
     pub(super) fn has_reached_server(&self) -> bool {
         self.inner.http.as_ref().is_some_and(HttpClient::has_responded)
             || self.inner.shared_link().has_connected
     }
 
-    /// The way that a call takes.
+    /// Chooses the transport for a call, connecting if necessary.
     pub(crate) async fn route(&self) -> Result<Route<'_>, Failure> {
         self.route_with_timeout(FALLBACK_TIMEOUT.scaled()).await
     }
 
-    /// The same. When there is another way, a connection that is being made is waited for so long.
+    /// Like `route`. If there is a fallback, waits at most `max_wait` for a connect in progress.
     pub(super) async fn route_with_timeout(&self, max_wait: Duration) -> Result<Route<'_>, Failure> {
         let Inner { config, http, .. } = &*self.inner;
         let (connecting, fallback, max_wait) = {
@@ -178,7 +172,7 @@ impl Client {
                 None => http.as_ref().map(Route::Http),
             };
             let is_too_soon = shared.last_connect_failure.is_some_and(|at| at.elapsed() < RECONNECT_INTERVAL);
-            // One whose runtime has ended comes to nothing.
+            // Ignore a connect whose runtime has shut down; it will never finish.
             let started =
                 shared.connecting.clone().filter(|connecting| connecting.result.has_changed().is_ok());
             match (started, fallback) {
@@ -202,7 +196,7 @@ impl Client {
     }
 }
 
-/// Connects to the first endpoint that lets this user in.
+/// Connects to the first endpoint that accepts the connection.
 async fn connect_first(
     domain: &Domain,
     config: &ClientConfig,
@@ -213,7 +207,7 @@ async fn connect_first(
         match Link::connect(domain, &endpoint, config).await.map_err(|error| error.with_endpoint(&endpoint)) {
             Ok(link) => return Ok((link, number)),
             Err(error) if is_final(&error) => return Err(error),
-            // Who is away now may be there later; a device that this machine does not have will not.
+            // Prefer a retryable error: an unreachable gateway may come back, but a missing local device will not.
             Err(error) if error.is_retryable() || !last_error.is_retryable() => last_error = error,
             Err(_) => {}
         }
@@ -221,8 +215,7 @@ async fn connect_first(
     Err(last_error)
 }
 
-/// Whether a gateway does not know this user: no other will, and HTTP neither. Or whether the other end is not to be trusted: who stands
-/// between must not bring a client to HTTP in silence.
+/// Whether a connect error rules out other endpoints and the HTTP fallback. Rejected credentials would be rejected there too, and an untrusted peer must not be able to force a silent downgrade to HTTP.
 fn is_final(error: &Error) -> bool {
     matches!(error, Error::Refused(_) | Error::Untrusted(_)) && !error.is_retryable()
 }

@@ -13,7 +13,7 @@ use tenfour_types::native::{NamedPart, Operation, PARTS_PER_MESSAGE_MAX, Respons
 use tenfour_types::{ChecksumKind, Headers};
 
 impl Client {
-    /// Begins an upload; returns its id. `checksum` says which kind the object is to have, and whether it is one of all its bytes.
+    /// Starts a multipart upload and returns its id. `checksum` gives the object's checksum algorithm, and whether it is a full-object checksum.
     pub async fn create_upload(
         &self,
         bucket: &str,
@@ -37,7 +37,7 @@ impl Client {
         self.with_retries(&mut attempts, call).await
     }
 
-    /// Stores all bytes of `body` as a part, 1 to 10,000.
+    /// Stores `body` as part `number` (1 to 10,000) of an upload.
     pub async fn upload_part(
         &self,
         bucket: &str,
@@ -52,7 +52,7 @@ impl Client {
         Ok(self.put(&mut attempts, put_call, body).await?.0)
     }
 
-    /// Makes the parts the object, in ascending order.
+    /// Completes an upload from `parts`, which must be in ascending order.
     pub async fn complete_upload(
         &self,
         bucket: &str,
@@ -64,7 +64,7 @@ impl Client {
         Ok(self.complete_resource(bucket, key, upload, parts, options).await?.0)
     }
 
-    /// The same, in a bucket that may come with what is asked of versions.
+    /// Like `complete_upload`, but `bucket` may carry a version selector.
     pub(super) async fn complete_resource(
         &self,
         bucket: &str,
@@ -112,7 +112,7 @@ impl Client {
         self.with_retries(&mut attempts, call).await
     }
 
-    /// Lets an upload and its parts go.
+    /// Aborts an upload and deletes its parts.
     pub async fn abort_upload(&self, bucket: &str, key: &str, upload: &str) -> Result<(), Error> {
         let mut attempts = Attempts::new(self, RetrySafety::Safe);
         loop {

@@ -1,6 +1,6 @@
-//! Versions of objects, where a bucket keeps them: the calls for objects, of one version, and told which one they made.
+//! Object versioning: variants of the object calls that address one version, or return the version that they created.
 //!
-//! A gateway that knows no versions refuses to read or to remove one. It stores an object as ever, and calls it nothing.
+//! A gateway without versioning support rejects reads and deletes of a version. It stores objects as usual, but returns no version id.
 
 use super::config::{CompleteOptions, GetOptions, ListOptions, PutOptions};
 use super::error::Error;
@@ -12,7 +12,7 @@ use tenfour_rdma::Frozen;
 use tenfour_types::BucketName;
 use tenfour_types::native::{NamedPart, Precondition, Refusal, Retry, VersionSelector};
 
-/// Whether a gateway took what was asked of versions for a part of the bucket's name.
+/// Whether an old gateway mistook the version selector for part of the bucket name.
 pub(super) fn is_unsupported_by_gateway(resource: &str, error: &Error) -> bool {
     let (bucket, versions) = VersionSelector::split(resource);
     versions != VersionSelector::None
@@ -20,7 +20,7 @@ pub(super) fn is_unsupported_by_gateway(resource: &str, error: &Error) -> bool {
         && BucketName::new(bucket).is_ok()
 }
 
-/// The error of a call in such a bucket, or what it means.
+/// Translates an old gateway's rejection of a version selector into `NotImplemented`.
 pub(super) fn explain_error(resource: &str, error: Error) -> Error {
     if !is_unsupported_by_gateway(resource, &error) {
         return error;
@@ -35,7 +35,7 @@ pub(super) fn explain_error(resource: &str, error: Error) -> Error {
 }
 
 impl Client {
-    /// [`Client::put_object`], and what the new version is called; `None` where the bucket keeps none.
+    /// Like [`Client::put_object`], but also returns the new version's id, or `None` in an unversioned bucket.
     pub async fn put_version(
         &self,
         bucket: &str,
@@ -52,7 +52,7 @@ impl Client {
         }
     }
 
-    /// [`Client::complete_upload`], and what the new version is called; `None` where the bucket keeps none.
+    /// Like [`Client::complete_upload`], but also returns the new version's id, or `None` in an unversioned bucket.
     pub async fn complete_version(
         &self,
         bucket: &str,
@@ -70,7 +70,7 @@ impl Client {
         }
     }
 
-    /// [`Client::get_object`], of one version.
+    /// Like [`Client::get_object`], for a specific version.
     pub async fn get_version(
         &self,
         bucket: &str,
@@ -82,7 +82,7 @@ impl Client {
         self.get_object(&VersionSelector::Id(version).append_to(bucket), key, into, options).await
     }
 
-    /// [`Client::head_object`], of one version.
+    /// Like [`Client::head_object`], for a specific version.
     pub async fn head_version(
         &self,
         bucket: &str,
@@ -93,8 +93,7 @@ impl Client {
         self.head_object(&VersionSelector::Id(version).append_to(bucket), key, options).await
     }
 
-    /// Removes one version for ever; without one the object, as [`Client::delete_object`] does. Says which version that was, or which delete
-    /// marker stands for it.
+    /// Permanently deletes `version` or, if it is `None`, deletes the object as [`Client::delete_object`] does. Returns the deleted version or the new delete marker.
     pub async fn delete_version(
         &self,
         bucket: &str,
@@ -113,7 +112,7 @@ impl Client {
         }
     }
 
-    /// Lists versions and delete markers, and holds them in memory: bound `most`. Over HTTP a page has at most 1,000.
+    /// Lists versions and delete markers. The result is held in memory, so limit it with `most`. Over HTTP, a page has at most 1,000 entries.
     pub async fn list_versions(&self, bucket: &str, options: &ListOptions) -> Result<ListedVersions, Error> {
         let mut attempts = Attempts::new(self, RetrySafety::ReadOnly);
         let resource = VersionSelector::Report.append_to(bucket);

@@ -1,4 +1,4 @@
-//! A connection for many requests: the gateway reads and writes memory that each request names.
+//! A connection that serves many requests: the gateway reads or writes the memory that each request names.
 
 use super::{
     ResponseHeaders, TokenCallError, TokenClient, TokenRead, TokenStored, bytes_transferred, pair_address,
@@ -12,7 +12,7 @@ use tenfour_types::rdma_token::control::{Connect, Connected};
 use tenfour_types::rdma_token::headers::{CONNECT_PATH, DISCONNECT_PATH, REPLY, SESSION, TOKEN};
 use tenfour_types::rdma_token::{Psn, RcToken, SessionId};
 
-/// A queue pair that is connected to one of the gateway's.
+/// A queue pair connected to the gateway.
 pub struct TokenConnection<'a> {
     client: &'a TokenClient,
     pair: ForeignPair,
@@ -33,17 +33,17 @@ impl TokenClient {
 }
 
 impl TokenConnection<'_> {
-    /// The queue pair.
+    /// Returns the underlying queue pair.
     pub fn pair(&self) -> &ForeignPair {
         &self.pair
     }
 
-    /// The descriptor of memory that is exposed to the gateway over this connection.
+    /// Builds the token that describes memory exposed to the gateway over this connection.
     pub fn token(&self, remote: RemoteAddress, bytes: u64) -> RcToken {
         RcToken { session: self.session, address: remote.address, bytes, key: remote.key }
     }
 
-    /// Stores memory as an object. `headers` are lower-case names of what goes with it.
+    /// Stores `body` as an object. `headers` are additional request headers, with lower-case names.
     pub async fn put_object(
         &self,
         bucket: &str,
@@ -54,7 +54,7 @@ impl TokenConnection<'_> {
         self.put(object_path(bucket, key)?, Vec::new(), body, headers).await
     }
 
-    /// Stores memory as a part of an upload.
+    /// Stores `body` as a part of a multipart upload.
     pub async fn upload_part(
         &self,
         (bucket, key): (&str, &str),
@@ -87,7 +87,7 @@ impl TokenConnection<'_> {
         Ok(TokenStored { etag: unquoted(&headers, "etag")?, headers })
     }
 
-    /// Reads an object, or a range of it, into memory. The memory comes back with the error, too, unless the device did not let go of it.
+    /// Reads an object, or a range of it, into a buffer. On error the buffer is returned too, unless the device failed to release it.
     pub async fn get_object(
         &self,
         bucket: &str,
@@ -109,7 +109,7 @@ impl TokenConnection<'_> {
             range.map(|range| ("range", format!("bytes={}-{}", range.start, range.end.saturating_sub(1)))),
         );
         let response = self.client.call(Method::GET, path, Vec::new(), &request_headers).await;
-        // What was written after this is refused: only now are the bytes what the answer says.
+        // Later writes are rejected, so only now is the data stable.
         let buffer = exposed.end();
         let read = response
             .and_then(check_rdma_reply)
@@ -124,14 +124,14 @@ impl TokenConnection<'_> {
         }
     }
 
-    /// Ends the connection.
+    /// Closes the connection.
     pub async fn disconnect(self) -> Result<(), TokenCallError> {
         let request_headers = vec![(SESSION, self.session.to_string())];
         self.client.control(DISCONNECT_PATH, &request_headers).await.map(drop)
     }
 }
 
-/// An answer whose body did go by RDMA.
+/// Fails unless the response confirms that the body was transferred by RDMA.
 fn check_rdma_reply(headers: HeaderMap) -> Result<HeaderMap, TokenCallError> {
     match headers.get(REPLY).and_then(|reply| reply.to_str().ok()) {
         Some("200" | "206") => Ok(headers),

@@ -1,7 +1,6 @@
-//! Transfers that are agreed on one by one (`hipobj-rc-v2`): prepare, connect, ready, and the bytes meanwhile.
+//! Individually negotiated transfers (`hipobj-rc-v2`): prepare, connect, then transfer the data during the ready request.
 //!
-//! A PUT writes into memory that the gateway opened for it, and says so with the immediate data of that WRITE; a GET's bytes are written into memory
-//! that is opened to the gateway, the last of them with immediate data.
+//! A PUT writes into memory that the gateway has exposed, and signals completion with the WRITE's immediate data. For a GET, the gateway writes into memory that the client has exposed, with immediate data on the last WRITE.
 
 use super::{
     ResponseHeaders, TokenCallError, TokenClient, TokenRead, TokenStored, bytes_transferred, pair_address,
@@ -17,13 +16,13 @@ use tenfour_types::rdma_token::control::{Connected, Op, Prepare, Ready};
 use tenfour_types::rdma_token::headers::{ETAG, PREPARE_PATH, READY_PATH};
 use tokio::time::{sleep, timeout};
 
-/// A gateway that hears that it may begin needs a moment to connect its queue pair; what comes before is lost, and sent again.
+/// Time for the gateway to connect its queue pair after the ready request. Packets that arrive earlier are lost and retransmitted.
 const GRACE: Duration = Duration::from_millis(100);
-/// Between the gateway's word that all is written and the news of it from the device.
+/// Maximum wait for the device's completion after the gateway reports that it has written everything.
 const COMPLETION_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl TokenClient {
-    /// Stores memory as an object, or, with an upload and a number, as a part.
+    /// Stores `body` as an object or, if `part` gives an upload id and part number, as a part.
     pub async fn put_agreed(
         &self,
         (bucket, key): (&str, &str),
@@ -61,7 +60,7 @@ impl TokenClient {
         Ok(TokenStored { etag: unquoted(&headers, ETAG)?, headers })
     }
 
-    /// Reads so many bytes of an object, as long as the memory is, from `offset` on.
+    /// Reads `into.len()` bytes of an object, starting at `offset`.
     pub async fn get_agreed(
         &self,
         (bucket, key): (&str, &str),
@@ -82,7 +81,7 @@ impl TokenClient {
             Err(error) => return Err((None, error.into())),
         };
         let read = self.receive(&pair, exposed.place(), (target, requested, offset)).await;
-        // Only now are the bytes what the answer says.
+        // The data is stable only once the gateway's access has been revoked.
         let buffer = exposed.end();
         match (read, buffer) {
             (Ok(headers), Some(buffer)) => {

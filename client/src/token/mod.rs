@@ -1,12 +1,8 @@
-//! A client of S3 over RDMA by HTTP headers: requests go over HTTP, bodies between registered memory of ours and the gateway, which
-//! reads and writes it, over a reliable connection.
+//! A client for S3 over RDMA with tokens in HTTP headers. Requests are sent over HTTP, and the gateway reads or writes bodies in the client's registered memory over a reliable connection.
 //!
-//! Two shapes: a [`TokenConnection`] for many requests (`/.s3rdma-rc/connect`), and transfers that are agreed on one by one (`hipobj-rc-v2`,
-//! [`TokenClient::put_agreed`], [`TokenClient::get_agreed`]). They are what other vendors' clients speak, and are here to be tried and tested against;
-//! programs of ours have [`crate::native`], which needs no HTTP, authenticates every message, and runs over `shm` and `tcp` too.
+//! There are two protocols: a [`TokenConnection`] for many requests (`/.s3rdma-rc/connect`), and individually negotiated transfers (`hipobj-rc-v2`, [`TokenClient::put_agreed`], [`TokenClient::get_agreed`]). Other vendors' clients use them, and this module exists for trying and testing them. Applications should prefer [`crate::native`], which needs no HTTP, authenticates every message, and also runs over `shm` and `tcp`.
 //!
-//! It never retries, and never falls back to a body in HTTP: who asked for RDMA is told when there is none. In a build without the feature
-//! `verbs` of `tenfour-rdma`, [`TokenClient::open`] says so.
+//! This client never retries, and never falls back to HTTP bodies: if RDMA is unavailable, calls fail. [`TokenClient::open`] fails if `tenfour-rdma` was built without the `verbs` feature.
 
 mod connection;
 mod hipobj;
@@ -26,29 +22,29 @@ use tenfour_types::rdma_token::control::{ControlError, HeaderList, HeaderLookup}
 use tenfour_types::rdma_token::{Psn, QueuePairToken};
 use thiserror::Error;
 
-/// What a client is made with.
+/// Configuration of a [`TokenClient`].
 #[derive(Clone)]
 pub struct TokenClientConfig {
-    /// The gateway's S3 port, such as `http://10.0.0.4:9000`.
+    /// URL of the gateway's S3 endpoint, such as `http://10.0.0.4:9000`.
     pub endpoint: String,
-    /// The user.
+    /// The user's access key.
     pub access_key: String,
-    /// The user's secret. It never travels.
+    /// The user's secret key. It is never transmitted.
     pub secret_key: String,
     /// The session token of temporary credentials; none by default.
     pub session_token: Option<String>,
     /// The region of the cluster; `us-east-1` by default.
     pub region: String,
-    /// Registered memory, bytes; 64 MiB by default.
+    /// Size of the registered memory pool; 64 MiB by default.
     pub pool_bytes: usize,
     /// The address of the RDMA device; the first device by default.
     pub address: Option<IpAddr>,
-    /// Times of the device.
+    /// Timing parameters of the RDMA device.
     pub tunables: Tunables,
 }
 
 impl TokenClientConfig {
-    /// For a user of a gateway, with defaults for the rest.
+    /// Creates a configuration with defaults for all other fields.
     pub fn new(endpoint: &str, access_key: &str, secret_key: &str) -> Self {
         Self {
             endpoint: endpoint.to_owned(),
@@ -70,42 +66,42 @@ impl std::fmt::Debug for TokenClientConfig {
     }
 }
 
-/// Why a call failed.
+/// Error of a [`TokenClient`] call.
 #[derive(Debug, Error)]
 pub enum TokenCallError {
-    /// No RDMA here.
+    /// RDMA is not available on this machine.
     #[error(transparent)]
     Open(#[from] OpenError),
-    /// No registered memory.
+    /// No registered memory is available.
     #[error(transparent)]
     Memory(#[from] LeaseError),
-    /// No queue pair, no connection, or memory of another client.
+    /// A queue pair could not be created or connected, or the memory belongs to another client.
     #[error(transparent)]
     Device(#[from] ForeignError),
-    /// The gateway said no, or could not be asked.
+    /// The gateway rejected the request, or could not be reached.
     #[error(transparent)]
     Http(#[from] ClientError),
-    /// The gateway does not move bodies by RDMA, or not this one. Nothing was stored.
+    /// The gateway does not support RDMA transfers, or declined this one. Nothing was stored.
     #[error("the gateway declined the RDMA transfer: {0}")]
     Declined(String),
-    /// The gateway's words mean nothing.
+    /// The gateway's response was malformed.
     #[error("malformed response: {0}")]
     Malformed(String),
-    /// The transfer broke off.
+    /// The RDMA transfer failed.
     #[error("the transfer failed: {0}")]
     Transfer(#[from] OperationError),
-    /// Other bytes were moved than were asked for.
+    /// The number of bytes transferred differs from the number requested.
     #[error("transferred {moved} bytes, expected {wanted}")]
     Length {
-        /// Moved, as the gateway says.
+        /// Bytes transferred, as reported by the gateway.
         moved: u64,
-        /// Asked for.
+        /// Bytes requested.
         wanted: u64,
     },
 }
 
 impl TokenCallError {
-    /// Whether the same call can succeed later. After a transfer that failed, over a new connection.
+    /// Whether a retry can succeed. After a failed transfer, the retry needs a new connection.
     pub fn is_retryable(&self) -> bool {
         match self {
             Self::Memory(error) => error.is_retryable(),
@@ -136,27 +132,27 @@ impl From<ControlError> for TokenCallError {
     }
 }
 
-/// What was stored.
+/// Result of a PUT.
 #[derive(Debug, Clone)]
 pub struct TokenStored {
-    /// Its ETag, without quotes.
+    /// The ETag, without quotes.
     pub etag: String,
-    /// All headers of the answer.
+    /// All response headers.
     pub headers: HeaderMap,
 }
 
-/// What was read.
+/// Result of a GET.
 #[derive(Debug)]
 pub struct TokenRead {
-    /// The memory; what was read is at its beginning.
+    /// The buffer, with the data at its start.
     pub buffer: Buffer,
-    /// How much that is.
+    /// Number of bytes read.
     pub bytes: usize,
-    /// All headers of the answer.
+    /// All response headers.
     pub headers: HeaderMap,
 }
 
-/// A client of one gateway, with registered memory of its own.
+/// A client for one gateway, with its own pool of registered memory.
 pub struct TokenClient {
     domain: ForeignDomain,
     http: Service,
@@ -178,17 +174,17 @@ impl TokenClient {
         Ok(Self { domain, http })
     }
 
-    /// Registered memory of `bytes`, as soon as there is so much.
+    /// Allocates `bytes` of registered memory, waiting until enough is free.
     pub async fn buffer(&self, bytes: usize) -> Result<Buffer, TokenCallError> {
         Ok(self.domain.pool().lease(bytes).await?)
     }
 
-    /// Registered memory that nobody holds now, bytes.
+    /// Returns the amount of free registered memory.
     pub fn free_bytes(&self) -> usize {
         self.domain.pool().free_bytes()
     }
 
-    /// Sends a request without a body; the answer's headers.
+    /// Sends a request without a body, and returns the response headers.
     async fn call(
         &self,
         method: Method,
@@ -211,7 +207,6 @@ impl TokenClient {
     }
 }
 
-/// A gateway's headers.
 struct ResponseHeaders<'a>(&'a HeaderMap);
 
 impl HeaderLookup for ResponseHeaders<'_> {
@@ -228,7 +223,7 @@ fn pair_address(token: &QueuePairToken, psn: Psn) -> PairAddress {
     PairAddress { number: token.number, gid: token.gid, psn: psn.get(), port: token.port, lid: token.lid }
 }
 
-/// How many bytes were moved, as the gateway says.
+/// Returns the number of bytes transferred, as reported by the gateway.
 fn bytes_transferred(headers: &HeaderMap) -> Result<u64, TokenCallError> {
     let name = tenfour_types::rdma_token::headers::BYTES_TRANSFERRED;
     let number = ResponseHeaders(headers).header(name).and_then(|text| text.parse().ok());

@@ -1,4 +1,4 @@
-//! Where requests are logged: the `[audit]` of a gateway's file.
+//! The `[audit]` section of a gateway's configuration file.
 
 use super::defaults;
 use anyhow::{Context, Result, bail};
@@ -8,26 +8,26 @@ use tenfour_ops::audit::{AuditConfig, AuditTarget, FileTarget, OnFailure};
 use tenfour_outbound::events::Token;
 use tenfour_report::units::ByteSize;
 
-/// The audit log: a file, a syslog server, or a webhook.
+/// Audit log settings. The destination is a file, a syslog server or a webhook.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct AuditSection {
-    /// The file that lines are written to.
+    /// Path of the log file.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub file: Option<PathBuf>,
-    /// With so many bytes the file is renamed, and another is begun; 0: never.
+    /// Size at which the file is rotated; 0 disables rotation.
     #[serde(default = "defaults::audit_rotate_size")]
     pub rotate_size: ByteSize,
-    /// So many renamed files are kept.
+    /// Number of rotated files to keep.
     #[serde(default = "defaults::audit_keep")]
     pub keep: u32,
     /// The syslog server: `/dev/log`, `udp://HOST:PORT` or `tcp://HOST:PORT`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub syslog: Option<String>,
-    /// The URL that lines are posted to.
+    /// URL to post log lines to.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub webhook: Option<String>,
-    /// A file with the token that the webhook is sent.
+    /// File with the token to send to the webhook.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub token_file: Option<PathBuf>,
     /// `drop` or `refuse`: what happens to requests while the log cannot be written.
@@ -36,7 +36,7 @@ pub struct AuditSection {
 }
 
 impl AuditSection {
-    /// A file, with defaults for all else.
+    /// Returns a section that logs to `file`, with default settings.
     pub fn to_file(file: PathBuf) -> Self {
         Self {
             file: Some(file),
@@ -49,7 +49,7 @@ impl AuditSection {
         }
     }
 
-    /// What it says; an error when it names no target, or two.
+    /// Builds the audit configuration. Fails unless exactly one destination is set.
     pub fn config(&self) -> Result<AuditConfig> {
         let target = match (&self.file, &self.syslog, &self.webhook) {
             (Some(path), None, None) => {

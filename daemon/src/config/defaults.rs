@@ -1,4 +1,4 @@
-//! Defaults of the options of processes.
+//! Default values of configuration options.
 
 use std::time::Duration;
 use tenfour_node::config::{SCRUB_BYTES_PER_SECOND_DEFAULT, SCRUB_CYCLE_DEFAULT};

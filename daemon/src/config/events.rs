@@ -1,44 +1,43 @@
-//! Where events of buckets can be sent: the `[[events]]` of a gateway's file.
+//! The `[[events]]` sections of a gateway's configuration file, which define targets for bucket notifications.
 
 use anyhow::{Context, Result, bail};
 use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
 use tenfour_outbound::events::{EventTarget, Token};
 
-/// A file with nothing but targets, for `tenfour up`.
+/// The file given to `tenfour up --events`.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct EventsFile {
-    /// The targets.
     pub events: Vec<EventsSection>,
 }
 
-/// One target: a webhook, a subject of NATS, or a topic of Kafka.
+/// One event target: a webhook, a NATS subject or a Kafka topic.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct EventsSection {
-    /// Its name, by which notification configurations of buckets name it.
+    /// The name that bucket notification configurations use for this target.
     pub name: String,
     /// The URL that each event is posted to.
     pub webhook: Option<String>,
-    /// A file with the token that the webhook is sent.
+    /// File with the token to send to the webhook.
     pub token_file: Option<PathBuf>,
-    /// The NATS server, `nats://HOST:PORT`, or several with commas between them.
+    /// Comma-separated NATS servers, each `nats://HOST:PORT`.
     pub nats: Option<String>,
-    /// The subject there.
+    /// The NATS subject.
     pub subject: Option<String>,
-    /// A stream of JetStream has to confirm each event.
+    /// Require a JetStream acknowledgement for each event.
     #[serde(default)]
     pub jetstream: bool,
-    /// Some of Kafka's brokers, `HOST:PORT`.
+    /// Kafka bootstrap brokers, as `HOST:PORT`.
     #[serde(default)]
     pub kafka: Vec<String>,
-    /// The topic there.
+    /// The Kafka topic.
     pub topic: Option<String>,
 }
 
 impl EventsSection {
-    /// The target and its name; an error when it is none, or two.
+    /// Returns the name and the target. Fails unless exactly one kind of target is configured.
     pub fn target(&self) -> Result<(String, EventTarget)> {
         let target = match self.clone() {
             Self { webhook: Some(url), nats: None, subject: None, topic: None, jetstream: false, .. }

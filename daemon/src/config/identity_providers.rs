@@ -1,4 +1,4 @@
-//! The `[[identity_providers]]` sections of a gateway's file.
+//! The `[[identity_providers]]` sections of a gateway's configuration file.
 
 use anyhow::{Result, anyhow, ensure};
 use serde::{Deserialize, Serialize};

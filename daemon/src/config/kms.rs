@@ -1,4 +1,4 @@
-//! Key services: the `[[kms]]` of a gateway's file.
+//! The `[[kms]]` sections of a gateway's configuration file, which define key services.
 
 use super::defaults;
 use anyhow::{Result, bail};
@@ -7,60 +7,59 @@ use std::path::{Path, PathBuf};
 use tenfour_kms::service::{EngineConfig, ServiceConfig, Services};
 use tenfour_report::units::Period;
 
-/// A file with nothing but key services, for `tenfour up`.
+/// The file given to `tenfour up --kms`.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct KmsFile {
-    /// The services.
     pub kms: Vec<KmsSection>,
 }
 
-/// One service: the transit engine of Vault or OpenBao, or an endpoint that speaks the API of AWS KMS.
+/// One key service: the transit engine of Vault or OpenBao, or an endpoint compatible with AWS KMS.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct KmsSection {
     /// The URL of Vault or OpenBao.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub vault: Option<String>,
-    /// Where its transit engine is mounted; `transit` by default.
+    /// Mount path of the transit engine; `transit` by default.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub mount: Option<String>,
-    /// Its namespace.
+    /// The Vault namespace.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub namespace: Option<String>,
-    /// The file with its token.
+    /// File with the Vault token.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub token_file: Option<PathBuf>,
-    /// The URL of an endpoint like AWS KMS.
+    /// URL of an endpoint compatible with AWS KMS.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub aws: Option<String>,
-    /// Its region.
+    /// Region of the `aws` endpoint.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub region: Option<String>,
-    /// The file with `access_key` and `secret_key` for it.
+    /// File with the `access_key` and `secret_key` for the `aws` endpoint.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub credentials_file: Option<PathBuf>,
-    /// The profile in that file; `default`, or the only one, if not set.
+    /// Profile in `credentials_file`. Defaults to `default`, or to the only profile.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub profile: Option<String>,
-    /// Its keys, as requests name them; `*` for all that are not known otherwise.
+    /// Ids of the keys that this service holds; `*` matches any key that no other service lists.
     pub keys: Vec<String>,
-    /// The one that wraps what names no key.
+    /// The key to use when a request names none.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub default_key: Option<String>,
-    /// Certificates that it may show, in PEM.
+    /// PEM file with the CA certificates to trust for this service.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ca_file: Option<PathBuf>,
-    /// An attempt to ask it has so long.
+    /// Timeout of each request attempt.
     #[serde(default = "defaults::kms_timeout")]
     pub timeout: Period,
-    /// What it has unwrapped stays in memory for so long.
+    /// How long unwrapped keys are cached in memory.
     #[serde(default = "defaults::kms_cache")]
     pub cache: Period,
 }
 
 impl KmsSection {
-    /// What it says; an error when it is no service, or two.
+    /// Builds the service configuration. Fails unless exactly one kind of service is configured.
     pub fn service(&self) -> Result<ServiceConfig> {
         let (url, engine) = match self.clone() {
             Self {
@@ -109,7 +108,7 @@ impl KmsSection {
     }
 }
 
-/// The services of a file, checked, wherever the gateways look from.
+/// Reads and validates a file of key services. Paths are made absolute for the gateway processes.
 pub fn read_services(file: &Path) -> Result<Vec<KmsSection>> {
     let mut sections = super::read::<KmsFile>(file)?.kms;
     for path in sections.iter_mut().flat_map(KmsSection::files) {
@@ -119,7 +118,7 @@ pub fn read_services(file: &Path) -> Result<Vec<KmsSection>> {
     Ok(sections)
 }
 
-/// All of them, checked together.
+/// Builds all service configurations, and checks that they are consistent with each other.
 pub fn services(sections: &[KmsSection]) -> Result<Vec<ServiceConfig>> {
     let services: Vec<_> = sections.iter().map(KmsSection::service).collect::<Result<_>>()?;
     Services::new(&services)?;

@@ -1,7 +1,6 @@
-//! Where the metadata replicas were when a process of this host heard of them last, noted beside its configuration file.
+//! Caches the last known addresses of the metadata replicas in a file next to the configuration file.
 //!
-//! Configured addresses are where a new host begins. Replicas that took the places of others are at addresses that no file names, and a process
-//! that is started after all of the configured ones have gone finds them here. All processes of a host, and commands, use the same note.
+//! The configured addresses are only seeds. Replacement replicas have addresses that no configuration names, so a process that starts after all configured replicas have been replaced needs this cache to find them. All processes and commands on a host share it.
 
 use super::ClusterSection;
 use crate::files::replace_private_text;
@@ -15,13 +14,13 @@ fn cache_path(config: &Path) -> PathBuf {
     config.with_file_name(FILE)
 }
 
-/// The cluster's id, then an address a line.
+/// Formats the cache file: the cluster id, then one address per line.
 fn text(cluster: &str, replicas: &[HostPort]) -> String {
     let lines = [cluster.to_owned()].into_iter().chain(replicas.iter().map(ToString::to_string));
     lines.map(|line| line + "\n").collect()
 }
 
-/// Notes them, where that is news. The folder may be read-only, as in a container: what is configured counts alone then.
+/// Writes the cache if it has changed. If the directory is read-only, as in a container, this fails and only the configured addresses are used.
 pub fn save_replicas(config: &Path, cluster: &str, replicas: &[HostPort]) -> Result<()> {
     let (path, text) = (cache_path(config), text(cluster, replicas));
     if std::fs::read_to_string(&path).is_ok_and(|known| known == text) {
@@ -30,7 +29,7 @@ pub fn save_replicas(config: &Path, cluster: &str, replicas: &[HostPort]) -> Res
     replace_private_text(&path, &text)
 }
 
-/// What is noted beside a configuration file; nothing of another cluster.
+/// Returns the addresses cached next to `config`, or none if the cache belongs to another cluster.
 pub fn known_replicas(config: &Path, cluster: &str) -> Vec<HostPort> {
     let text = std::fs::read_to_string(cache_path(config)).unwrap_or_default();
     let mut lines = text.lines();
@@ -39,7 +38,7 @@ pub fn known_replicas(config: &Path, cluster: &str) -> Vec<HostPort> {
 }
 
 impl ClusterSection {
-    /// Puts the addresses that are noted beside a configuration file before those that are configured.
+    /// Prepends the addresses cached next to `config` to the configured ones.
     pub fn add_known_replicas(&mut self, config: &Path) {
         let mut replicas = known_replicas(config, &self.id);
         let configured = self.metadata.iter().filter(|address| !replicas.contains(address));

@@ -1,4 +1,4 @@
-//! Where the master keys come from: a file, a systemd credential, or the environment, in this order.
+//! Loads the master keys from a file, a systemd credential or the environment, in that order of precedence.
 
 use super::{KmsSection, ProcessFile, SharedConfig, read_process_config, read_table, services};
 use crate::files::PathContext;
@@ -15,12 +15,11 @@ use zeroize::Zeroizing;
 
 /// The name of the credential, for `LoadCredential=` and `LoadCredentialEncrypted=`.
 const CREDENTIAL: &str = "tenfour-master-key";
-/// The variable.
 const VARIABLE: &str = "TENFOUR_MASTER_KEY";
-/// Longer files are none.
+/// Maximum number of bytes read from a key file.
 const FILE_BYTES_MAX: u64 = 64 << 10;
 
-/// The master keys of this process: those of the file that its configuration names, else what its environment has. None, when nobody gave it any.
+/// Loads the master keys from `file` if given, otherwise from the systemd credential or the environment variable. Returns an empty set if there is no source.
 pub fn master_keys(file: Option<&Path>) -> Result<MasterKeys> {
     if let Some(path) = file {
         return read(path);
@@ -34,13 +33,11 @@ pub fn master_keys(file: Option<&Path>) -> Result<MasterKeys> {
     }
 }
 
-/// What the file of a gateway says of keys. Files of other processes say nothing.
+/// The key settings in a gateway's configuration file. They are empty for other roles.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
 pub struct GatewayKeys {
-    /// The file with the master keys.
     pub master_key_file: Option<PathBuf>,
-    /// The key services.
     pub kms: Vec<KmsSection>,
 }
 
@@ -48,22 +45,22 @@ impl ProcessFile for GatewayKeys {
     const ROLE: &'static str = "gateway";
 }
 
-/// Reads that of any process's file, or of this host's gateway in a file for all hosts.
+/// Reads the key settings from any process's file, or from this host's gateway section in a shared file.
 pub fn gateway_keys(file: &Path) -> Result<GatewayKeys> {
     match read_process_config(file, None) {
-        // There is no gateway here: the environment may have master keys all the same.
+        // This host has no gateway, but the environment may still supply master keys.
         Err(_) if SharedConfig::is_shared(&read_table(file)?) => Ok(GatewayKeys::default()),
         read => read,
     }
 }
 
 impl GatewayKeys {
-    /// The master keys that the gateway has, if it has the environment of this process.
+    /// Loads the master keys that the gateway would have with this process's environment.
     pub fn master_keys(&self) -> Result<MasterKeys> {
         master_keys(self.master_key_file.as_deref())
     }
 
-    /// All that it has, checked.
+    /// Loads the master keys and validates the key services.
     pub fn config(&self) -> Result<KeysConfig> {
         Ok(KeysConfig {
             masters: self.master_keys()?,
@@ -73,7 +70,7 @@ impl GatewayKeys {
     }
 }
 
-/// Whether processes that are started from here have master keys without a file of their own.
+/// Whether child processes inherit master keys through the environment or a systemd credential.
 pub fn are_in_environment() -> Result<bool> {
     Ok(env::var_os(VARIABLE).is_some() || credential()?.is_some())
 }
@@ -94,7 +91,7 @@ fn read(path: &Path) -> Result<MasterKeys> {
     if file.metadata().with_context(context)?.mode() & 0o007 != 0 {
         tracing::warn!(file = %path.display(), "the master key file is world-readable: run chmod 600 on it");
     }
-    // Of its final size from the start: growing would leave copies behind.
+    // Preallocate the full size, because reallocating would leave copies of the keys in memory.
     let mut text = Zeroizing::new(String::with_capacity(FILE_BYTES_MAX as usize));
     file.by_ref().take(FILE_BYTES_MAX).read_to_string(&mut text).with_context(context)?;
     MasterKeys::parse(&text).with_context(|| format!("invalid master key {}", path.display()))

@@ -1,6 +1,6 @@
-//! TOML files: those of single processes, and the plan of a cluster on one machine.
+//! TOML configuration files: those of individual processes, and the plan of a single-machine cluster.
 //!
-//! Every option of a process is documented in docs/operations/configuration.md, and an unknown one is an error.
+//! Every process option is documented in docs/operations/configuration.md. Unknown options are errors.
 
 mod audit;
 pub mod defaults;
@@ -40,34 +40,34 @@ use std::path::{Path, PathBuf};
 use tenfour_rdma::{ClusterKey, SERVICE_LEVELS, TRAFFIC_CLASS, set_class_for_process};
 use tenfour_types::{ClusterId, HostPort, Level, TimeScale, WireEncryption};
 
-/// Which cluster, and how it is found.
+/// The `[cluster]` section: the cluster's identity, and how to reach it.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ClusterSection {
     /// 32 hexadecimal digits.
     pub id: String,
-    /// A file with the cluster key, 64 hexadecimal digits; readable by its owner alone.
+    /// File with the cluster key (64 hexadecimal digits), readable only by its owner.
     pub key_file: PathBuf,
-    /// The metadata replicas.
+    /// Addresses of the metadata replicas.
     pub metadata: Vec<HostPort>,
-    /// Multiplies every deadline, timeout, hedge and heartbeat: above 1 on slow machines, the same for the whole cluster.
+    /// Multiplier for all deadlines, timeouts, hedge delays and heartbeat intervals. Set it above 1 on slow machines; it must be the same across the cluster.
     #[serde(default)]
     pub timeout_scale: TimeScale,
-    /// The process speaks no newer level than this one, and so holds the cluster there while it is upgraded; the newest by default.
+    /// Highest level that the process supports, which pins the cluster to that level during an upgrade. Defaults to the newest.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub level: Option<Level>,
-    /// `auto`, `always` or `never`: whether connections to other processes of the cluster over TCP are encrypted.
+    /// `auto`, `always` or `never`: whether to encrypt TCP connections within the cluster.
     #[serde(default, skip_serializing_if = "is_default")]
     pub wire_encryption: WireEncryption,
-    /// The traffic class of packets over RDMA devices: DSCP and ECN.
+    /// Traffic class (DSCP and ECN) of RDMA packets.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rdma_traffic_class: Option<u8>,
-    /// The service level on InfiniBand, 0 to 15.
+    /// InfiniBand service level, 0 to 15.
     #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "service_level")]
     pub rdma_service_level: Option<u8>,
 }
 
-/// What an option is by default is not written down: older versions may not know it.
+/// Used to omit options with default values when serializing, since older versions may not know them.
 pub(crate) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
@@ -79,7 +79,7 @@ fn service_level<'de, D: Deserializer<'de>>(from: D) -> Result<Option<u8>, D::Er
 }
 
 impl ClusterSection {
-    /// Applies `timeout_scale`, `level`, `wire_encryption` and the class of RDMA's packets to this process.
+    /// Applies `timeout_scale`, `level`, `wire_encryption` and the RDMA traffic settings to this process.
     pub fn apply_to_process(&self) {
         self.timeout_scale.set_for_process();
         self.wire_encryption.set_for_process();
@@ -90,7 +90,7 @@ impl ClusterSection {
         }
     }
 
-    /// The id.
+    /// Parses the cluster id.
     pub fn cluster_id(&self) -> Result<ClusterId> {
         let bytes = hex::decode(&self.id).ok().and_then(|bytes| bytes.try_into().ok());
         bytes
@@ -98,7 +98,7 @@ impl ClusterSection {
             .with_context(|| format!("invalid cluster.id {:?}: must be 32 hexadecimal digits", self.id))
     }
 
-    /// The key, from its file.
+    /// Reads the cluster key from `key_file`.
     pub fn cluster_key(&self) -> Result<ClusterKey> {
         let shown = self.key_file.display();
         let text = std::fs::read_to_string(&self.key_file)
@@ -109,20 +109,17 @@ impl ClusterSection {
     }
 }
 
-/// What every process's file has.
+/// The part that the configuration files of all roles have in common.
 #[derive(Clone, Debug, Deserialize)]
 pub struct AnyFile {
-    /// Which cluster.
     pub cluster: ClusterSection,
 }
 
-/// A user's keys, as `credentials` holds them.
+/// The contents of a `credentials` file.
 #[derive(Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Credentials {
-    /// The access key.
     pub access_key: String,
-    /// The secret key.
     pub secret_key: String,
 }
 
@@ -144,7 +141,7 @@ fn strip_bom(text: &str) -> &str {
     text.trim_start_matches('\u{feff}')
 }
 
-/// Writes a TOML file that only its owner may read, whole or not at all.
+/// Atomically writes a TOML file that only its owner can read.
 pub fn write_private<T: Serialize>(path: &Path, value: &T) -> Result<()> {
     write_private_text(path, &toml::to_string_pretty(value)?)
 }

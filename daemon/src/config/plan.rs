@@ -1,32 +1,32 @@
-//! `cluster.toml`: the plan of a cluster on one machine.
+//! `cluster.toml`: the plan of a single-machine cluster.
 
 use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
 use tenfour_report::units::ByteSize;
 
-/// What stays the same for the life of a cluster.
+/// Settings that persist across restarts of the cluster.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Plan {
-    /// 1.
+    /// Version of the file format, currently 1.
     pub format: u32,
     /// The cluster's id, 32 hexadecimal digits.
     pub cluster: String,
     /// The region that clients sign for.
     pub region: String,
-    /// The highest number of a node.
+    /// The highest node id.
     pub nodes: u32,
-    /// Nodes that were removed.
+    /// Ids of removed nodes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub removed: Vec<u32>,
-    /// Where the metadata replicas listen.
+    /// Listen addresses of the metadata replicas.
     pub metadata: Vec<SocketAddr>,
-    /// What each node may fill.
+    /// Storage capacity of each node.
     pub node_capacity: ByteSize,
 }
 
 impl Plan {
-    /// The numbers of its nodes, in order.
+    /// Returns the ids of the current nodes, in ascending order.
     pub fn node_numbers(&self) -> Vec<u32> {
         (1..=self.nodes).filter(|number| !self.removed.contains(number)).collect()
     }

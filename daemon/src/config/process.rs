@@ -1,4 +1,4 @@
-//! The files of single processes.
+//! Configuration files of the node, metadata and gateway processes.
 
 use super::{
     AuditSection, ClusterSection, EventsSection, IdentityProviderSection, KmsSection, ProxiesSection,
@@ -16,57 +16,54 @@ use tenfour_types::{HostPort, WireEncryption};
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct NodeFile {
-    /// Which cluster.
     pub cluster: ClusterSection,
-    /// The node's number, unique in the cluster, from 1.
+    /// The node id, unique in the cluster and starting at 1.
     pub id: u32,
-    /// Its rack: what fails together.
+    /// The node's rack, which is its failure domain.
     #[serde(default = "defaults::rack")]
     pub rack: String,
-    /// `auto`, `verbs`, `shm` or `tcp`: which of the places below are listened at.
+    /// `auto`, `verbs`, `shm` or `tcp`: selects which entries of `listen` are used.
     #[serde(default = "defaults::fabric")]
     pub fabric: String,
-    /// Addresses with a port (for verbs and tcp), absolute paths of sockets (for shm), or endpoints with their provider; `auto:PORT` for the
-    /// addresses of all active ports of RDMA devices.
+    /// Addresses with a port (for verbs and tcp), absolute socket paths (for shm), or endpoints with a provider prefix. `auto:PORT` expands to the addresses of all active RDMA ports.
     pub listen: Vec<String>,
-    /// Its disks.
+    /// The node's disks.
     #[serde(rename = "target")]
     pub targets: Vec<TargetSection>,
-    /// Registered memory for shards that arrive and leave.
+    /// Registered memory for incoming and outgoing shards.
     #[serde(default = "defaults::staging")]
     pub staging: ByteSize,
     /// Size of a segment file.
     #[serde(default = "defaults::segment")]
     pub segment: ByteSize,
-    /// Registered memory for repair, while there is something to repair.
+    /// Registered memory for repair, held only while there is repair work.
     #[serde(default = "defaults::repair_memory")]
     pub repair_memory: ByteSize,
-    /// Bytes a second that repair reads from other nodes; 0 for as many as it can.
+    /// Limit on repair reads from other nodes, in bytes per second; 0 for unlimited.
     #[serde(default = "defaults::repair_bandwidth")]
     pub repair_bandwidth: ByteSize,
-    /// Copies a second that garbage collection looks at; 0 for as many as it can.
+    /// Limit on shard copies checked by garbage collection per second; 0 for unlimited.
     #[serde(default = "defaults::collect_rate")]
     pub collect_rate: u64,
-    /// Bytes a second that each target moves to make space out of what is dead; 0 for as many as it can.
+    /// Limit on compaction per target, in bytes per second; 0 for unlimited.
     #[serde(default = "defaults::compact_bandwidth")]
     pub compact_bandwidth: ByteSize,
-    /// Every shard is read and verified within so many hours; 0: only when `tenfour admin scrub` wishes it.
+    /// Period in hours within which every shard is scrubbed. With 0, only `tenfour admin scrub` starts a scrub.
     #[serde(default = "defaults::scrub_cycle")]
     pub scrub_cycle_hours: u64,
-    /// Bytes a second that this reads from each disk at most; 0 for as many as it can.
+    /// Limit on scrub reads per disk, in bytes per second; 0 for unlimited.
     #[serde(default = "defaults::scrub_bandwidth")]
     pub scrub_bandwidth: ByteSize,
-    /// Bytes a second that this node reads for shards that are not lost and move, since the cluster grows or
-    /// shrinks; 0 for as many as it can.
+    /// Limit on this node's reads for rebalancing when the cluster grows or shrinks, in bytes per second; 0 for unlimited.
     #[serde(default = "defaults::rebalance_bandwidth")]
     pub rebalance_bandwidth: ByteSize,
-    /// Where `/-/ready` is served over HTTP; nowhere by default.
+    /// HTTP address for `/-/ready`; disabled by default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ready_listen: Option<HostPort>,
-    /// What is logged, as in `TENFOUR_LOG`, which it counts for more than. Read again on SIGHUP.
+    /// Log filter with the syntax of `TENFOUR_LOG`, which it overrides. Reloaded on SIGHUP.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub log_level: Option<String>,
-    /// `text` or `json`: how the lines look. Read again on SIGHUP.
+    /// `text` or `json`. Reloaded on SIGHUP.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub log_format: Option<LogFormat>,
 }
@@ -75,14 +72,13 @@ pub struct NodeFile {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TargetSection {
-    /// Its number, unique in the cluster, never used again.
+    /// The target id, unique in the cluster and never reused.
     pub id: u32,
-    /// Its folder, on a file system of its own in production.
+    /// The data directory, on a dedicated file system in production.
     pub folder: PathBuf,
-    /// What it may fill.
+    /// Maximum space to use.
     pub capacity: ByteSize,
-    /// An empty folder means that the disk was lost: it becomes another target at once, under an id that metadata gives. Only for a
-    /// folder that cannot be a mount point whose disk is not mounted.
+    /// Treat an empty directory as a lost disk, and immediately reinitialize it as a new target with an id assigned by the metadata service. Unsafe if the directory could be an unmounted mount point.
     #[serde(default)]
     pub replace_lost: bool,
 }
@@ -91,51 +87,51 @@ pub struct TargetSection {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct MetaFile {
-    /// Which cluster; its `metadata` list is not used here.
+    /// The `metadata` list of this section is ignored here.
     pub cluster: ClusterSection,
-    /// The replica's number, from 1, never used again.
+    /// The replica id, starting at 1 and never reused.
     pub id: u64,
-    /// Where it listens, for peers and clients.
+    /// Listen address for peers and clients.
     pub listen: HostPort,
-    /// All replicas, this one included, by number.
+    /// Addresses of all replicas by id, including this one.
     pub peers: BTreeMap<String, HostPort>,
-    /// Its folder.
+    /// The data directory.
     pub folder: PathBuf,
-    /// Groups that index objects, beside group 0.
+    /// Number of index groups, in addition to group 0.
     #[serde(default = "defaults::index_groups")]
     pub index_groups: u16,
-    /// Whether this replica may found the cluster: true on exactly one, and refused once a cluster exists.
+    /// Whether this replica may bootstrap the cluster. Set it on exactly one replica; bootstrapping is rejected once a cluster exists.
     #[serde(default)]
     pub bootstrap: bool,
-    /// When the replica's store is lost or damaged, it joins the others again by itself, under another number.
+    /// If the replica's store is lost or damaged, rejoin automatically under a new id.
     #[serde(default)]
     pub replace_lost: bool,
-    /// The number of a replica, gone for good, in whose place this new one votes as soon as it runs.
+    /// Id of a permanently lost replica whose place as a voter this one takes on startup.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replaces: Option<u64>,
-    /// A node that was silent for so long is suspected, milliseconds; half of `node_down_after_ms` by default.
+    /// Milliseconds of silence after which a node is suspected; half of `node_down_after_ms` by default.
     pub node_suspect_after_ms: Option<u64>,
-    /// A node that was silent for so long is marked down, milliseconds.
+    /// Milliseconds of silence after which a node is marked down.
     #[serde(default = "defaults::down_after")]
     pub node_down_after_ms: u64,
-    /// A node that was silent for so long is taken out, and its shards are rebuilt on others, milliseconds; 0 for never.
+    /// Milliseconds of silence after which a node is marked out and its shards are rebuilt elsewhere; 0 for never.
     #[serde(default = "defaults::out_after")]
     pub node_out_after_ms: u64,
-    /// What a gateway holds back that was silent for so long is let go, milliseconds; 0 for never.
+    /// Milliseconds of silence after which a gateway stops holding back garbage collection; 0 for never.
     #[serde(default = "defaults::gateway_out_after")]
     pub gateway_out_after_ms: u64,
-    /// What is kept of the log for replicas that were away, where the disk has room; 0 for nothing.
+    /// Size of the log archive from which lagging replicas catch up, if disk space permits; 0 disables it.
     #[serde(default = "defaults::log_archive")]
     pub log_archive: ByteSize,
-    /// A file with the root user's keys (`access_key`, `secret_key`), used when the cluster is founded.
+    /// File with the root user's keys (`access_key`, `secret_key`), used at bootstrap.
     pub credentials_file: Option<PathBuf>,
-    /// Where `/-/ready` is served over HTTP; nowhere by default.
+    /// HTTP address for `/-/ready`; disabled by default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ready_listen: Option<HostPort>,
-    /// What is logged, as in `TENFOUR_LOG`, which it counts for more than. Read again on SIGHUP.
+    /// Log filter with the syntax of `TENFOUR_LOG`, which it overrides. Reloaded on SIGHUP.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub log_level: Option<String>,
-    /// `text` or `json`: how the lines look. Read again on SIGHUP.
+    /// `text` or `json`. Reloaded on SIGHUP.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub log_format: Option<LogFormat>,
 }
@@ -144,134 +140,128 @@ pub struct MetaFile {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct GatewayFile {
-    /// Which cluster.
     pub cluster: ClusterSection,
-    /// Its name, of no other gateway of the cluster and the same at every start; by default its host's name and `listen`.
+    /// The gateway's name, which must be unique in the cluster and stable across restarts. Defaults to the host name and `listen`.
     pub name: Option<String>,
-    /// Where S3 is served.
+    /// Listen address for S3.
     pub listen: HostPort,
-    /// Where the console is served; nowhere by default.
+    /// Listen address for the console; disabled by default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub console: Option<HostPort>,
-    /// Once it is asked to end (SIGTERM), `/-/ready` says so for so long while requests are served as ever: load balancers turn away.
+    /// How long after SIGTERM the gateway keeps serving while `/-/ready` reports not ready, so that load balancers can take it out of rotation.
     #[serde(default = "defaults::drain")]
     pub drain: Period,
-    /// Where S3 is served over RDMA: addresses with their port (9100 is the custom), absolute paths of sockets for clients on this host,
-    /// or endpoints such as `verbs:10.0.0.4:9100`. Nowhere by default.
+    /// Listeners for S3 over RDMA: addresses with a port (9100 by convention), absolute socket paths for local clients, or endpoints such as `verbs:10.0.0.4:9100`. Disabled by default.
     #[serde(default)]
     pub rdma_listen: Vec<String>,
-    /// Registered memory for clients over RDMA, beside `pool`.
+    /// Registered memory for RDMA clients, in addition to `pool`.
     #[serde(default = "defaults::rdma_memory")]
     pub rdma_memory: ByteSize,
-    /// What of `rdma_memory` is for bodies that are moved by RDMA and steered by HTTP headers (`x-amz-rdma-token`); 0: none are.
+    /// The part of `rdma_memory` for HTTP requests whose bodies are transferred by RDMA (`x-amz-rdma-token`); 0 disables such requests.
     #[serde(default = "defaults::token_memory")]
     pub rdma_token_memory: ByteSize,
-    /// The address of the RDMA device for those; by default the first one of `rdma_listen` that is a device's, else the first device.
+    /// Address of the RDMA device for token transfers. Defaults to the first device address in `rdma_listen`, or else the first device.
     pub rdma_address: Option<String>,
-    /// The key of the DC targets of cuObject's clients, as their own `rdma_dc_key` has it; by default what that is by default.
+    /// DC key of cuObject clients. It must match their own `rdma_dc_key`, and has the same default.
     pub rdma_dc_key: Option<u64>,
-    /// `auto`, `always` or `never`: whether connections of RDMA clients over `tcp` are encrypted.
+    /// `auto`, `always` or `never`: whether to encrypt RDMA client connections that use `tcp`.
     #[serde(default, skip_serializing_if = "is_default")]
     pub rdma_encryption: WireEncryption,
-    /// Connections at once over HTTP.
+    /// Maximum number of concurrent HTTP connections.
     #[serde(default = "defaults::connections")]
     pub connections_max: usize,
     /// The region that clients sign for.
     #[serde(default = "defaults::region")]
     pub region: String,
-    /// The domain whose subdomains are buckets; without it, buckets are the first part of the path.
+    /// Base domain for virtual-hosted-style requests. Without it, only path-style requests work.
     pub domain: Option<String>,
-    /// `auto`, `verbs`, `shm` or `tcp`: what carries shards to and from the nodes.
+    /// `auto`, `verbs`, `shm` or `tcp`: the transport for shards between the gateway and nodes.
     #[serde(default = "defaults::fabric")]
     pub fabric: String,
-    /// Registered memory for stripes on their way.
+    /// Registered memory for stripes in flight.
     #[serde(default = "defaults::pool")]
     pub pool: ByteSize,
-    /// Memory for bytes of objects that are read again and again; 0: none are kept.
+    /// Size of the cache for frequently read object data; 0 disables it.
     #[serde(default = "defaults::cache")]
     pub cache: ByteSize,
-    /// Who encodes: `auto`, `cpu`, `gpu`, or the name of an encoder of the CPU (`tenfour bench encode` lists them).
+    /// The erasure encoder: `auto`, `cpu`, `gpu`, or the name of a CPU encoder (`tenfour bench encode` lists them).
     #[serde(default = "defaults::codec")]
     pub codec: String,
-    /// `md5`, or `fast`: an ETag that costs nothing and is no MD5.
+    /// `md5`, or `fast` for an ETag that costs no CPU time but is not an MD5.
     #[serde(default = "defaults::etag")]
     pub etag: String,
-    /// A node that leaves requests unanswered for so long is no longer asked, milliseconds.
+    /// Milliseconds after which the gateway stops sending requests to an unresponsive node.
     #[serde(default = "defaults::down_after")]
     pub node_down_after_ms: u64,
-    /// A Unix socket that shows the gateway's counters to its owner; none by default.
+    /// Unix socket that exposes the gateway's counters to the socket's owner; disabled by default.
     pub counters: Option<PathBuf>,
-    /// Where the gateway shows what it has counted to Prometheus, at `/metrics`: to everybody who reaches this address. Nowhere by default.
+    /// Address of the unauthenticated Prometheus endpoint, `/metrics`; disabled by default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub metrics: Option<HostPort>,
-    /// So many buckets are counted for themselves; 0: none.
+    /// Maximum number of buckets with per-bucket metrics; 0 disables them.
     #[serde(default, skip_serializing_if = "is_default")]
     pub metrics_buckets: usize,
-    /// What is logged, as in `TENFOUR_LOG`, which it counts for more than. Read again on SIGHUP.
+    /// Log filter with the syntax of `TENFOUR_LOG`, which it overrides. Reloaded on SIGHUP.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub log_level: Option<String>,
-    /// `text` or `json`: how the lines look. Read again on SIGHUP.
+    /// `text` or `json`. Reloaded on SIGHUP.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub log_format: Option<LogFormat>,
-    /// Where traces of requests go; nowhere by default.
+    /// Export of request traces; disabled by default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tracing: Option<TracingSection>,
-    /// The newest backup of the metadata is not much older than this; 0: this gateway takes none.
+    /// Interval between metadata backups; with 0, this gateway takes none.
     #[serde(default = "defaults::backup_every")]
     pub metadata_backup_every: Period,
-    /// For so long it stays possible to go back to each backup of the metadata. The same on all gateways.
+    /// Retention period of metadata backups. Must be the same on all gateways.
     #[serde(default = "defaults::backups_kept")]
     pub metadata_backups_kept: Period,
-    /// How long a day of lifecycle rules is: shorter than a day only to try rules. The same on all gateways.
+    /// Length of a day in lifecycle rules; shorten it only for testing. Must be the same on all gateways.
     #[serde(default = "defaults::lifecycle_day")]
     pub lifecycle_day: Period,
-    /// Encrypt (SSE-S3) what neither its request nor its bucket says anything of. The same on all gateways.
+    /// Encrypt objects with SSE-S3 unless the request or bucket specifies encryption. Must be the same on all gateways.
     #[serde(default)]
     pub encrypt: bool,
-    /// Take the keys that clients send along (SSE-C) over plain HTTP too, where anybody on the way can read them: for tests, or behind a proxy
-    /// that speaks TLS.
+    /// Accept SSE-C keys over plain HTTP, where anyone on the network path can read them. For tests, or behind a TLS-terminating proxy.
     #[serde(default)]
     pub sse_c_without_tls: bool,
-    /// `off`, `presigned` or `on`: where signatures of version 2 are taken.
+    /// `off`, `presigned` or `on`: where Signature Version 2 is accepted.
     #[serde(default = "defaults::sigv2")]
     pub sigv2: String,
-    /// The files for TLS; without them, S3 is served over plain HTTP.
+    /// TLS certificate and key. Without them, S3 is served over plain HTTP.
     pub tls: Option<TlsFiles>,
-    /// The names of identity providers' hosts may stand for loopback and link-local addresses.
+    /// Allow the host names of identity providers to resolve to loopback and link-local addresses.
     #[serde(default, skip_serializing_if = "is_default")]
     pub local_identity_providers: bool,
     /// Connection settings of identity providers with a private CA or a token.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub identity_providers: Vec<IdentityProviderSection>,
-    /// Identity providers that people sign in with at the console; none by default.
+    /// Identity providers for console sign-in; none by default.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub sign_in: Vec<SignInSection>,
-    /// Load balancers in front of it; none by default.
+    /// Trusted load balancers in front of the gateway; none by default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub proxies: Option<ProxiesSection>,
-    /// A file with the keys that seal the cluster's encryption keys, 64 hexadecimal digits a line. Without it, they come from the systemd credential
-    /// `tenfour-master-key` or from `TENFOUR_MASTER_KEY`.
+    /// File with the master keys that wrap the cluster's encryption keys, one per line as 64 hexadecimal digits. If unset, they come from the systemd credential `tenfour-master-key` or from `TENFOUR_MASTER_KEY`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub master_key_file: Option<PathBuf>,
-    /// What is gathered of S3's logs of buckets is stored so often.
+    /// Interval at which buffered server access logs are delivered.
     #[serde(default = "defaults::bucket_logs_every")]
     pub bucket_logs_every: Period,
-    /// Where events of buckets can be sent.
+    /// Targets for bucket notifications.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub events: Vec<EventsSection>,
-    /// Services that have keys for SSE-KMS; none by default.
+    /// Key services for SSE-KMS; none by default.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub kms: Vec<KmsSection>,
-    /// Where requests are logged; nowhere by default.
+    /// The audit log; disabled by default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub audit: Option<AuditSection>,
 }
 
-/// What a process's file says of its log.
+/// The logging options of a process's configuration file.
 pub trait LogOptions {
-    /// The option `log_level`.
     fn log_level(&self) -> Option<&str>;
-    /// The option `log_format`.
     fn log_format(&self) -> Option<LogFormat>;
 }
 

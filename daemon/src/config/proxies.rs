@@ -1,4 +1,4 @@
-//! The section `[proxies]` of a gateway's file.
+//! The `[proxies]` section of a gateway's configuration file.
 
 use anyhow::{Context, Result};
 use serde::{Deserialize, Serialize};
@@ -8,15 +8,14 @@ use tenfour_s3::Proxies;
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ProxiesSection {
-    /// Their addresses, or networks that have nobody else in them: what they say in `X-Forwarded-For` is believed.
+    /// Addresses of the proxies, or networks that contain only proxies. Their `X-Forwarded-For` headers are trusted.
     pub trusted: Vec<String>,
-    /// Clients speak TLS with them, unless `X-Forwarded-Proto` says `http`.
+    /// The proxies terminate TLS, so requests count as secure unless `X-Forwarded-Proto` is `http`.
     #[serde(default)]
     pub end_tls: bool,
 }
 
 impl ProxiesSection {
-    /// What it says.
     pub fn proxies(&self) -> Result<Proxies> {
         Proxies::new(&self.trusted, self.end_tls).context("proxies.trusted")
     }

@@ -1,4 +1,4 @@
-//! Identity providers that people sign in with at the console: the `[[sign_in]]` of a gateway's file.
+//! The `[[sign_in]]` sections of a gateway's configuration file, which define identity providers for console sign-in.
 
 use anyhow::{Context, Result, bail};
 use serde::{Deserialize, Serialize};
@@ -6,25 +6,25 @@ use std::path::PathBuf;
 use tenfour_admin::console::{Client, SignInConfig};
 use tenfour_outbound::events::Token;
 
-/// One provider. IAM has to know it as well, and the role has to trust it.
+/// One provider. It must also be registered in IAM, and trusted by the role.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct SignInSection {
-    /// What the console calls it.
+    /// The name shown in the console.
     pub name: String,
-    /// The issuer's URL, as `aws iam create-open-id-connect-provider` was told it.
+    /// The issuer's URL, as passed to `aws iam create-open-id-connect-provider`.
     pub url: String,
-    /// What the provider knows this cluster as.
+    /// This cluster's client id at the provider.
     pub client_id: String,
-    /// A file with the secret that it gave the cluster; none of a public client.
+    /// File with the client secret; unset for a public client.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub client_secret_file: Option<PathBuf>,
-    /// The role that people have who sign in with it.
+    /// The role that users assume when they sign in with this provider.
     pub role_arn: String,
 }
 
 impl SignInSection {
-    /// The provider, with its secret.
+    /// Validates the section and reads the client secret.
     pub fn config(&self) -> Result<SignInConfig> {
         let Self { name, url, client_id, client_secret_file, role_arn } = self;
         if name.is_empty() || !(url.starts_with("https://") || url.starts_with("http://")) {

@@ -1,15 +1,15 @@
-//! Where traces of requests go: the section `[tracing]` of a gateway's file.
+//! The `[tracing]` section of a gateway's configuration file.
 
 use serde::{Deserialize, Serialize};
 use tenfour_ops::trace::TracingConfig;
 
-/// A collector of OpenTelemetry.
+/// Export of request traces to an OpenTelemetry collector.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TracingSection {
-    /// Its URL, such as `http://127.0.0.1:4318`: it takes OTLP over HTTP.
+    /// The collector's OTLP/HTTP URL, such as `http://127.0.0.1:4318`.
     pub endpoint: String,
-    /// The part of all requests that is traced, from 0 to 1. Those whose clients trace them are in any case.
+    /// Fraction of requests to trace, from 0 to 1. Requests that the client traces are always traced.
     #[serde(default = "default_sample_rate")]
     pub sample: f64,
 }
@@ -19,7 +19,7 @@ fn default_sample_rate() -> f64 {
 }
 
 impl TracingSection {
-    /// What it says, for a gateway of this name.
+    /// Builds the tracing configuration for the named gateway.
     pub fn config(&self, gateway: &str) -> TracingConfig {
         let Self { endpoint, sample } = self.clone();
         TracingConfig { endpoint, sample, gateway: gateway.to_owned() }

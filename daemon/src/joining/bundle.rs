@@ -1,5 +1,4 @@
-//! What a metadata replica's process gives to a machine with a token: the file for all hosts as it lies here, the cluster key, and the master key to
-//! who is to run a gateway.
+//! Builds the bundle that a metadata replica sends to a machine with a valid join token: the shared configuration file, the cluster key and, for gateways, the master key.
 
 use super::tokens;
 use crate::config::{self, MetaFile, SharedConfig};
@@ -14,29 +13,29 @@ use tenfour_report::units::now_ms;
 use toml::{Table, Value};
 use zeroize::Zeroize;
 
-/// Options of a replica's own file that are of that replica alone.
+/// Options that apply to one replica only, and are left out of a generated shared file.
 const PER_REPLICA_OPTIONS: [&str; 7] =
     ["id", "listen", "ready_listen", "peers", "credentials_file", "replace_lost", "replaces"];
 
-/// What the machine says.
+/// The joining machine's request.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct BundleRequest {
-    /// Its name.
+    /// The machine's host name.
     pub name: String,
-    /// What it is to run; empty: what the file for all hosts says, else a node.
+    /// The roles to run. If empty, the host's roles in the shared file, or else `node`.
     pub roles: Vec<String>,
 }
 
-/// What it gets.
+/// The configuration and keys sent to a joining machine.
 #[derive(Serialize, Deserialize)]
 pub struct JoinBundle {
     /// The text of `cluster.toml`.
     pub file: String,
-    /// The folder in which that lies here: paths in the text begin with it.
+    /// The directory of `cluster.toml` on the replica's host, which is the prefix of paths in the text.
     pub folder: PathBuf,
-    /// The cluster key, as its file has it.
+    /// Contents of the cluster key file.
     pub cluster_key: String,
-    /// The master keys, as their file has them, where there is one here.
+    /// Contents of the master key file, if the machine is to run a gateway and the replica's host has the file.
     pub master_key: Option<String>,
 }
 
@@ -47,7 +46,7 @@ impl Drop for JoinBundle {
     }
 }
 
-/// For the process of a replica with this configuration, from the file that it was read from.
+/// Returns the join handler for a replica whose configuration `file` was read from `path`.
 pub fn join_handler(path: PathBuf, file: MetaFile) -> JoinHandler {
     Arc::new(move |join_request| {
         build_bundle(&path, &file, join_request).map_err(|error| format!("{error:#}").into())
@@ -77,13 +76,13 @@ fn build_bundle(path: &Path, file: &MetaFile, join_request: &JoinRequest) -> Res
         file: text,
         folder: std::path::absolute(parent_dir(path)).with_path(path)?,
         cluster_key: fs::read_to_string(key_file).with_path(key_file)?,
-        // It may be kept off the hosts of replicas.
+        // Operators may keep the master key off the replicas' hosts.
         master_key: master_key.and_then(|path| fs::read_to_string(path).ok()),
     };
     Ok(serde_json::to_vec(&bundle)?)
 }
 
-/// A file for all hosts, to which hosts can be added, of a cluster whose processes have files of their own.
+/// Generates a shared file, to which hosts can be added, for a cluster that uses per-process files.
 fn shared_config(file: &MetaFile) -> Result<String> {
     let mut meta = Table::try_from(file)?;
     let mut cluster = meta.remove("cluster").context("missing [cluster] section")?;
@@ -92,7 +91,7 @@ fn shared_config(file: &MetaFile) -> Result<String> {
         cluster.insert("metadata".to_owned(), Value::Array(replicas.collect()));
     }
     PER_REPLICA_OPTIONS.iter().for_each(|option| drop(meta.remove(*option)));
-    // The first host in the new file is not the first of the cluster.
+    // The first host in the new file must not bootstrap, since the cluster already exists.
     meta.insert("bootstrap".to_owned(), Value::Boolean(false));
     let all = [("cluster", cluster), ("meta", Value::Table(meta))];
     Ok(Table::from_iter(all.map(|(name, value)| (name.to_owned(), value))).to_string())

@@ -1,7 +1,6 @@
-//! Machines that join a cluster that runs: the tokens by which they may, the places that they were given, and what a replica hands them.
+//! Joining machines to a running cluster: join tokens, host records, and the bundle that a replica sends.
 //!
-//! Tokens and places are documents in group 0, among those of users and keys: the metadata service keeps them and does not read them. A place is the
-//! host's section of `cluster.toml`, so that each host that joins has those of all that joined before.
+//! Tokens and host records are documents in group 0, stored with the IAM documents and opaque to the metadata service. A host record is the host's section of `cluster.toml`, so that each joining host learns of all that joined before it.
 
 mod bundle;
 pub mod tokens;
@@ -14,32 +13,32 @@ use tenfour_metadata_client::Metadata;
 use tenfour_metadata_client::api::cluster::IdentityChange;
 use tenfour_metadata_client::api::{ClusterCommand, ClusterRejection, Config};
 
-/// What the names of places begin with; the host's id follows.
+/// Prefix of the names of host documents; the host id follows.
 const HOST_PREFIX: &str = "host/";
-/// So often a change is decided anew when others were faster.
+/// Maximum number of attempts when an update conflicts with concurrent ones.
 pub const ATTEMPTS_MAX: usize = 10;
 
-/// A change of documents: by name, with `None` for one that goes.
+/// Document updates by name; `None` deletes a document.
 pub type Documents = Vec<(String, Option<String>)>;
 
-/// The documents whose names begin like this, by the rest.
+/// Returns the documents whose names start with `prefix`, with the prefix stripped.
 fn documents<'a>(config: &'a Config, prefix: &'a str) -> impl Iterator<Item = (&'a str, &'a str)> {
     let from = config.identities.documents.range(prefix.to_owned()..);
     from.map_while(move |(name, text)| Some((name.strip_prefix(prefix)?, text.as_str())))
 }
 
-/// The sections of the hosts that joined, by their ids.
+/// Returns the sections of the joined hosts, by host id.
 pub fn hosts(config: &Config) -> BTreeMap<u32, String> {
     let all = documents(config, HOST_PREFIX);
     all.filter_map(|(id, section)| Some((id.parse().ok()?, section.to_owned()))).collect()
 }
 
-/// Gives a host its place.
+/// Returns the update that stores a host's section.
 pub fn host_document(id: u32, section: &str) -> (String, Option<String>) {
     (format!("{HOST_PREFIX}{id}"), Some(section.to_owned()))
 }
 
-/// Changes documents, unless somebody has changed any since the cluster was read: false then.
+/// Applies the update, or returns `false` if any document has changed since `snapshot` was read.
 pub async fn try_update(metadata: &Metadata, snapshot: &Config, documents: Documents) -> Result<bool> {
     let update =
         IdentityChange { revision: snapshot.identities.revision, documents, ..IdentityChange::default() };
@@ -50,7 +49,7 @@ pub async fn try_update(metadata: &Metadata, snapshot: &Config, documents: Docum
     }
 }
 
-/// Changes documents by what they are now.
+/// Applies the update that `build_change` computes from the current configuration, retrying on conflicts.
 pub async fn update(metadata: &Metadata, build_change: impl Fn(&Config) -> Result<Documents>) -> Result<()> {
     for _ in 0..ATTEMPTS_MAX {
         let config = metadata.refresh_config().await?;

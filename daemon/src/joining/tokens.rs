@@ -1,4 +1,4 @@
-//! Which tokens count. Nothing here is secret: a token follows from the cluster key and its id.
+//! Records of valid join tokens. They hold no secrets: a token is derived from the cluster key and its id.
 
 use super::documents;
 use anyhow::Result;
@@ -7,30 +7,30 @@ use std::collections::BTreeMap;
 use tenfour_metadata_client::api::Config;
 use tenfour_report::units::age;
 
-/// What the names of tokens begin with; the id follows.
+/// Prefix of the names of token documents; the token id follows.
 const TOKEN_PREFIX: &str = "join-token/";
 
-/// What a host can run.
+/// The roles that a host can run.
 pub const ROLES: [&str; 3] = ["meta", "node", "gateway"];
 
-/// What is known of a token.
+/// The stored record of a join token.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Token {
-    /// When it was made, milliseconds since 1970.
+    /// Creation time in milliseconds since the Unix epoch.
     pub created_ms: u64,
-    /// Until when it counts.
+    /// Expiry time in milliseconds since the Unix epoch.
     pub until_ms: u64,
-    /// What the machines that join by it may run.
+    /// The roles that machines joining with this token may run.
     pub roles: Vec<String>,
 }
 
-/// All that were not revoked, by their ids.
+/// Returns all unrevoked tokens by id.
 pub fn all(config: &Config) -> BTreeMap<u64, Token> {
     let read = |(id, text)| Some((u64::from_str_radix(id, 16).ok()?, serde_json::from_str(text).ok()?));
     documents(config, TOKEN_PREFIX).filter_map(read).collect()
 }
 
-/// The document of a token; `None` removes it.
+/// Returns the update that stores a token, or deletes it if `token` is `None`.
 pub fn document(id: u64, token: Option<&Token>) -> Result<(String, Option<String>)> {
     Ok((format!("{TOKEN_PREFIX}{id:016x}"), token.map(serde_json::to_string).transpose()?))
 }
@@ -51,7 +51,7 @@ pub enum InvalidToken {
     Role(String, Vec<String>),
 }
 
-/// Whether a machine may join by a token and run this, and why not.
+/// Checks that token `id` is valid and permits `roles`.
 pub fn check(config: &Config, id: u64, roles: &[String], now_ms: u64) -> Result<(), InvalidToken> {
     let Some(token) = all(config).remove(&id) else {
         return Err(InvalidToken::UnknownFormat);

@@ -1,32 +1,32 @@
-//! Free ports for the internal listeners of a cluster on this machine.
+//! Finds free ports for the internal listeners of a single-machine cluster.
 //!
-//! They are free when they are looked for; who is faster afterwards may still take one, which its listener then says.
+//! The ports are not reserved. If another process takes one first, the listener reports the error.
 
 use anyhow::{Context, Result};
 use rand::RngExt;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener};
 
-/// Where ports for internal listeners are looked for: below the range that outgoing connections are given.
+/// Port range for internal listeners, below the ephemeral range.
 const PORTS: std::ops::Range<u16> = 20_000..32_000;
 /// Ports tried for one listener.
 const ATTEMPTS_MAX: usize = 200;
 
-/// Free addresses on the loopback interface, all different, none of them in `taken`.
+/// Returns `count` distinct free loopback addresses that are not in `reserved`.
 pub fn free_addresses(count: usize, reserved: &[SocketAddr]) -> Result<Vec<SocketAddr>> {
     free_addresses_on(&vec![IpAddr::from(Ipv4Addr::LOCALHOST); count], reserved)
 }
 
-/// So many of the named addresses, dealt out in turn; those of the loopback interface when none is named.
+/// Assigns `count` addresses round-robin from `configured`, or the loopback address if it is empty.
 pub fn round_robin(configured: &[IpAddr], count: usize) -> Vec<IpAddr> {
     let loopback = [IpAddr::from(Ipv4Addr::LOCALHOST)];
     let hosts = if configured.is_empty() { &loopback[..] } else { configured };
     hosts.iter().copied().cycle().take(count).collect()
 }
 
-/// A free address for each of these, all different, none of them in `taken`.
+/// Returns a distinct free address on each of `hosts`, avoiding `reserved`.
 pub fn free_addresses_on(hosts: &[IpAddr], reserved: &[SocketAddr]) -> Result<Vec<SocketAddr>> {
     let mut random = rand::rng();
-    // Held until all are drawn, so that none is drawn twice.
+    // Keep the listeners open until all ports are chosen, so that none is chosen twice.
     let mut listeners = Vec::new();
     for host in hosts {
         let listener = (0..ATTEMPTS_MAX)

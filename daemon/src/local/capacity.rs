@@ -1,14 +1,14 @@
-//! How much each node of a new cluster on one machine may fill.
+//! Computes the node capacity of a new single-machine cluster.
 
 use crate::files::free_bytes;
 use anyhow::{Result, bail};
 use std::path::Path;
 use tenfour_report::units::ByteSize;
 
-/// Share of the free space that the targets may fill together.
+/// Fraction of the free space that all targets together may use.
 const CAPACITY_SHARE: f64 = 0.9;
 
-/// What each of so many nodes may fill, beside each other on one file system.
+/// Returns the capacity of each of `nodes` nodes that share the file system of `root`.
 pub fn node_capacity(root: &Path, nodes: u32) -> Result<ByteSize> {
     let free = free_bytes(root)?;
     let share = (free as f64 * CAPACITY_SHARE / f64::from(nodes)) as u64;

@@ -1,4 +1,4 @@
-//! A whole cluster of processes on this machine: metadata replicas, nodes, gateways.
+//! Runs a whole cluster as processes on this machine: metadata replicas, nodes and gateways.
 
 use crate::config::Credentials;
 use crate::connect::{READY_TIMEOUT, connect_within};
@@ -21,30 +21,25 @@ use tenfour_report::health::is_unreadable;
 use tenfour_types::{Level, NodeId, Scaled};
 use tokio::time::{Instant, sleep};
 
-/// How long the start of an existing cluster waits for a node that it can do without.
+/// How long the restart of an existing cluster waits for a node that it can run without.
 const NODE_TIMEOUT: Duration = Duration::from_secs(20);
-/// How often a wait looks again.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// How often the plan is looked at for nodes that came or went.
+/// Interval at which the plan is polled for added or removed nodes.
 const PLAN_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The processes of a cluster, all children of this one.
 pub struct LocalCluster {
-    /// Its folder.
+    /// The cluster's directory layout.
     pub layout: Layout,
-    /// The metadata replicas.
     pub metas: Vec<Process>,
-    /// The nodes.
     pub nodes: Vec<Process>,
-    /// The gateways.
     pub gateways: Vec<Process>,
     metadata: Metadata,
     restart: bool,
 }
 
 impl LocalCluster {
-    /// Starts the cluster in `root`, created there when there is none, and waits until S3 is served: a new one at full width, one that was there
-    /// before also without nodes that cannot start, as long as every object can be read.
+    /// Starts the cluster in `root`, creating it if needed, and waits until S3 is served. A new cluster needs all its nodes. An existing one starts without failed nodes as long as every object is readable.
     pub async fn start(root: &Path, options: ClusterOptions, restart: bool) -> Result<Self> {
         let mut layout = Layout::open_or_create(root, options)?;
         ensure_no_unfinished_restore(&layout.root, layout.metas().len())?;
@@ -88,7 +83,7 @@ impl LocalCluster {
         Ok(Self { layout, metas, nodes, gateways, metadata, restart })
     }
 
-    /// Starts nodes that an operator adds to the plan in the cluster's folder, and stops those that are taken off it, until it is dropped.
+    /// Watches the plan, starting added nodes and stopping removed ones. Runs until the future is dropped.
     pub async fn follow_plan(&mut self) {
         loop {
             sleep(PLAN_POLL_INTERVAL).await;
@@ -109,7 +104,6 @@ impl LocalCluster {
         }
     }
 
-    /// The handle of the metadata service.
     pub fn metadata(&self) -> &Metadata {
         &self.metadata
     }
@@ -119,17 +113,17 @@ impl LocalCluster {
         &self.layout.credentials
     }
 
-    /// Where S3 is served.
+    /// Returns the S3 endpoints.
     pub fn endpoints(&self) -> Vec<String> {
         self.layout.s3_endpoints()
     }
 
-    /// Where S3 is served over RDMA.
+    /// Returns the endpoints for S3 over RDMA.
     pub fn rdma_endpoints(&self) -> Vec<String> {
         self.layout.rdma().unwrap_or_default().iter().map(RdmaEndpoints::endpoints).collect()
     }
 
-    /// The process ids of all that serve.
+    /// Returns the ids of all running processes.
     pub fn pids(&self) -> Vec<u32> {
         self.metas.iter().chain(&self.nodes).chain(&self.gateways).filter_map(Process::pid).collect()
     }
@@ -161,7 +155,7 @@ impl LocalCluster {
     }
 }
 
-/// Takes nodes off the plan that `tenfour admin node remove --config` removed from the cluster: it has no access to the plan.
+/// Removes from the plan the nodes removed with `tenfour admin node remove --config`, which has no access to the plan.
 async fn follow_removals(layout: &mut Layout, metadata: &Metadata) -> Result<()> {
     let map = metadata.refresh_map().await?;
     for number in layout.plan.node_numbers() {
@@ -179,7 +173,7 @@ fn spawn(layout: &Layout, kind: &str, name: String, restart: bool) -> Process {
         arguments: [kind, "--config", &config.display().to_string(), "--end-with-stdin"]
             .map(str::to_owned)
             .to_vec(),
-        // The first configuration of meta-1 lets it found the cluster, which it must not do twice.
+        // The initial configuration of meta-1 lets it bootstrap the cluster, which must not happen twice.
         config_file: (name != "meta-1").then_some(config),
         log: layout.log_file(&name),
         restart,
@@ -194,8 +188,7 @@ async fn wait_for_all(processes: &[Process]) -> Result<()> {
     Ok(())
 }
 
-/// Waits for the nodes. Once there are placement groups, those that are late or cannot start are told of, and not waited for while every group
-/// can be read without them: they are started again and again.
+/// Waits for the nodes to become ready. Once placement groups exist, nodes that are late or fail to start are logged and skipped if every group is readable without them. The supervisor keeps restarting them.
 async fn wait_for_enough_nodes(nodes: &[Process], numbers: &[u32], metadata: &Metadata) -> Result<()> {
     if metadata.refresh_map().await?.groups.is_empty() {
         return wait_for_all(nodes).await;
@@ -212,7 +205,7 @@ async fn wait_for_enough_nodes(nodes: &[Process], numbers: &[u32], metadata: &Me
     if is_unreadable(&map) { wait_for_all(nodes).await } else { Ok(()) }
 }
 
-/// A port in use is found before 18 processes are started.
+/// Detects ports in use before any of the cluster's processes is started.
 fn ensure_ports_free(addresses: &[SocketAddr], what: &str, help: &str) -> Result<()> {
     for address in addresses {
         std::net::TcpListener::bind(address)

@@ -1,4 +1,4 @@
-//! Where the console of a cluster on this machine is.
+//! Chooses the console address of a single-machine cluster.
 
 use crate::hosts::parse_listen_address;
 use anyhow::Result;
@@ -7,20 +7,17 @@ use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::net::{SocketAddr as UnixAddress, UnixListener};
 use std::str::FromStr;
 
-/// Where it is when nobody says otherwise.
 const DEFAULT_PORT: u16 = 9001;
-/// So many ports from there on are looked at: other clusters have consoles too.
+/// Number of consecutive ports to try, since other clusters may have consoles too.
 const PORTS_TO_TRY: u16 = 20;
 
-/// What somebody wishes.
+/// The value of `--console-listen`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum ConsoleListen {
-    /// None.
     #[default]
     Disabled,
-    /// At 127.0.0.1:9001, or the next port that is free.
+    /// 127.0.0.1:9001, or the next free port.
     Auto,
-    /// There.
     At(SocketAddr),
 }
 
@@ -31,8 +28,7 @@ impl FromStr for ConsoleListen {
     }
 }
 
-/// Keeps other clusters that are starting from choosing the same port, for as long as it lives: between the look whether a port is free and
-/// the gateway that listens there, processes are started.
+/// While held, keeps other starting clusters from choosing the same port. It covers the gap between checking that the port is free and the gateway binding it.
 #[derive(Debug)]
 pub struct PortClaim {
     _name: UnixListener,
@@ -46,8 +42,7 @@ impl PortClaim {
 }
 
 impl ConsoleListen {
-    /// The address, where there is to be a console and room for it, and the claim on it if it was chosen here. `taken`: what the cluster itself
-    /// is going to listen at.
+    /// Returns the console's address, with a claim if the port was chosen automatically. Returns `None` if the console is disabled or no port is free. `reserved` lists the cluster's other listen addresses.
     pub fn address(self, reserved: &[SocketAddr]) -> Option<(SocketAddr, Option<PortClaim>)> {
         match self {
             Self::Disabled => None,

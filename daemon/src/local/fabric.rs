@@ -1,4 +1,4 @@
-//! What carries shards between the processes of a machine.
+//! Shard transport options of a single-machine cluster.
 
 use crate::hosts::parse_ip;
 use anyhow::{Result, bail};
@@ -27,7 +27,7 @@ pub struct FabricArguments {
 }
 
 impl FabricArguments {
-    /// Says now, and not in a log, what cannot work; sets this process's own patience.
+    /// Validates the options before any process starts, and applies the timeout scale and wire encryption to this process.
     pub fn check(&self) -> Result<()> {
         self.timeout_scale.set_for_process();
         self.wire_encryption.set_for_process();

@@ -1,4 +1,4 @@
-//! Keys of users: generated for those who name none, and checked where somebody does. And the cluster's master key.
+//! Generates and validates user credentials, and locates or creates the cluster's master key.
 
 use crate::config::{
     Credentials, GatewayKeys, are_in_environment, gateway_keys, master_keys, read_cluster_section,
@@ -10,12 +10,12 @@ use rand::RngExt;
 use std::path::{Path, PathBuf};
 use zeroize::Zeroizing;
 
-/// An access key: 20 letters and digits that nobody confuses.
+/// Generates an access key of 20 characters from the unambiguous base32 alphabet.
 pub fn access_key() -> String {
     format!("TF{}", random_text(b"ABCDEFGHIJKLMNOPQRSTUVWXYZ234567", 18))
 }
 
-/// A secret key, of 238 random bits.
+/// Generates a secret key with 238 bits of entropy.
 pub fn secret_key() -> String {
     random_text(b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789", 40)
 }
@@ -27,8 +27,7 @@ fn random_text(alphabet: &[u8], length: usize) -> String {
         .collect()
 }
 
-/// The file with the master keys for the gateways of the cluster in this folder: the one that is named now, or was at the last start, else the
-/// cluster's own, which is made when there is none. `None`: the gateways find them in their environment.
+/// Returns the master key file for the cluster in `root`: the explicit one, else the one used at the last start, else the cluster's own, which is created if missing. Returns `None` if the gateways get the keys from their environment.
 pub fn master_key_file(root: &Path, explicit: Option<&Path>) -> Result<Option<PathBuf>> {
     let default_path = root.join("master.key");
     let last = last_gateway_keys(root).ok().and_then(|keys| keys.master_key_file);
@@ -50,7 +49,7 @@ pub fn master_key_file(root: &Path, explicit: Option<&Path>) -> Result<Option<Pa
             default_path
         }
     };
-    // What 18 processes would stumble over.
+    // Validate the key now, before the cluster's processes are started.
     let checked = master_keys(Some(&file)).map(|_| Some(file));
     match explicit {
         Some(_) => checked,
@@ -65,7 +64,7 @@ pub fn master_key_file(root: &Path, explicit: Option<&Path>) -> Result<Option<Pa
 pub fn last_gateway_keys(root: &Path) -> Result<GatewayKeys> {
     let config = root.join("gateway-1/config.toml");
     let mut keys = gateway_keys(&config)?;
-    // The cluster key is always directly in the directory, so its path says where that was.
+    // The cluster key is always directly in the cluster's directory, so its path reveals the old location.
     let old_root =
         read_cluster_section(&config).ok().and_then(|section| section.key_file.parent().map(Path::to_owned));
     if let Some((file, old_root)) = keys.master_key_file.as_mut().zip(old_root)
@@ -76,22 +75,22 @@ pub fn last_gateway_keys(root: &Path) -> Result<GatewayKeys> {
     Ok(keys)
 }
 
-/// Spells a path through the canonical `root` if it leads there by `..` or a symbolic link, so that it can later be recognized as inside.
+/// Rewrites a path that leads into `root` through `..` or a symlink to start with the canonical `root`, so that it can later be recognized as inside.
 fn in_root(root: &Path, file: &Path) -> PathBuf {
     let dir = parent_dir(file).canonicalize().ok().filter(|dir| dir.starts_with(root));
     dir.zip(file.file_name()).map_or_else(|| file.to_owned(), |(dir, name)| dir.join(name))
 }
 
-/// Writes a new one.
+/// Generates a master key and writes it to `file`.
 pub fn create_master_key(file: &Path) -> Result<()> {
     let bytes = Zeroizing::new(rand::random::<[u8; 32]>());
-    // A whole line, so that another key can be appended.
+    // End with a newline, so that another key can be appended.
     let mut line = Zeroizing::new([b'\n'; 65]);
     hex::encode_to_slice(*bytes, &mut line[..64])?;
     write_private_text(file, std::str::from_utf8(&*line)?)
 }
 
-/// Both keys or neither, and none that SigV4 or a URL would trip over.
+/// Validates the root credentials: both keys or neither must be given, and they must be safe in SigV4 and URLs.
 pub fn root_credentials(access_key: Option<&str>, secret_key: Option<&str>) -> Result<Option<Credentials>> {
     let (access_key, secret_key) = match (access_key, secret_key) {
         (None, None) => return Ok(None),
@@ -108,7 +107,7 @@ pub fn root_credentials(access_key: Option<&str>, secret_key: Option<&str>) -> R
     Ok(Some(Credentials { access_key: access_key.to_owned(), secret_key: secret_key.to_owned() }))
 }
 
-/// One that SigV4 does not trip over.
+/// Checks that a secret key is usable with SigV4.
 pub fn check_secret_key(secret_key: &str) -> Result<()> {
     if !(8..=128).contains(&secret_key.len()) || !secret_key.bytes().all(|byte| byte.is_ascii_graphic()) {
         bail!("the secret key must be 8 to 128 printable ASCII characters, without spaces");
@@ -136,7 +135,7 @@ mod tests {
         assert!(find(Some(&other)).unwrap_err().to_string().contains("failed to read the master key"));
         fs::write(&other, &made).unwrap();
         assert_eq!(find(Some(&other)).unwrap(), other);
-        // As the last start wrote it.
+        // Simulate the configuration left by a previous start.
         fs::create_dir(root.path().join("gateway-1")).unwrap();
         let text = format!("master_key_file = {:?}\n", other.display().to_string());
         fs::write(root.path().join("gateway-1/config.toml"), text).unwrap();

@@ -1,19 +1,19 @@
-//! Refuses to found an empty cluster where the metadata is lost and the nodes still hold shards, and to go on from one replica where most are left.
+//! Safety checks for lost metadata. They prevent bootstrapping an empty cluster while nodes still hold shards, and restoring from one replica while a majority is intact.
 
 use anyhow::{Result, bail};
 use std::path::Path;
 use tenfour_metadata::restore::is_uninitialised;
 use tenfour_node::store::SUPERBLOCK;
 
-/// How many of these nodes have made their targets, which they do only in a cluster that was founded.
+/// Counts the nodes that have initialized their targets, which they do only in a bootstrapped cluster.
 pub fn initialised_nodes(root: &Path, nodes: &[String]) -> usize {
     nodes.iter().filter(|name| root.join(name).join("target").join(SUPERBLOCK).exists()).count()
 }
 
-/// Refuses to found a new cluster where all metadata is gone and the nodes' folders are not: the new cluster would know none of their shards. Blocks.
+/// Fails if all metadata is gone but nodes still have targets, since a new cluster would know none of their shards. Does blocking I/O.
 pub fn ensure_metadata_not_lost(root: &Path, metas: &[String], nodes: &[String]) -> Result<()> {
     let initialised = initialised_nodes(root, nodes);
-    // What cannot be read is no proof that nothing is there.
+    // An unreadable store does not count as missing.
     let is_missing = |name: &String| is_uninitialised(&root.join(name).join("data")).unwrap_or(false);
     if initialised == 0 || !metas.iter().all(is_missing) {
         return Ok(());
@@ -25,9 +25,9 @@ pub fn ensure_metadata_not_lost(root: &Path, metas: &[String], nodes: &[String])
     );
 }
 
-/// Refuses to go on from what one replica has while most of these folders hold one: started, they lose nothing. Blocks.
+/// Fails if a majority of `dirs` hold a replica's store, since starting those loses nothing. Does blocking I/O.
 pub fn ensure_no_intact_majority<'a>(dirs: impl Iterator<Item = &'a Path>) -> Result<()> {
-    // What cannot be read is none to count on.
+    // An unreadable store does not count as intact.
     let is_present: Vec<bool> = dirs.map(|dir| !is_uninitialised(dir).unwrap_or(true)).collect();
     let (present, all) = (is_present.iter().filter(|is_present| **is_present).count(), is_present.len());
     if present > all / 2 {

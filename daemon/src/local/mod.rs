@@ -1,4 +1,4 @@
-//! The cluster on this machine: its folder, its processes, and where they listen.
+//! Single-machine clusters: their directory, processes and listen addresses.
 
 pub mod addresses;
 pub mod capacity;

@@ -1,30 +1,30 @@
-//! Where the gateways of a cluster on one machine serve S3 over RDMA: each at an address, the ports rising, and at a socket.
+//! RDMA endpoints of the gateways in a single-machine cluster. Each has a Unix socket and an address, on consecutive ports.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
-/// Where one gateway serves S3 over RDMA.
+/// The endpoints on which one gateway serves S3 over RDMA.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RdmaEndpoints {
-    /// For `tcp` and, where it is a device's, `verbs`.
+    /// Used for `tcp`, and for `verbs` if it belongs to an RDMA device.
     pub address: SocketAddr,
     /// For clients on this host.
     pub socket: PathBuf,
 }
 
 impl RdmaEndpoints {
-    /// As a gateway's configuration lists it.
+    /// Returns the value of the gateway's `rdma_listen` option.
     pub fn to_config(&self) -> Vec<String> {
         vec![self.address.to_string(), self.socket.display().to_string()]
     }
 
-    /// As clients name it.
+    /// Formats the endpoints as clients specify them.
     pub fn endpoints(&self) -> String {
         format!("tcp:{}  shm:{}", self.address, self.socket.display())
     }
 }
 
-/// Those of gateways with these names; none, unless S3 is to be served over RDMA.
+/// Returns the endpoints of the named gateways, or none if `first` is `None`.
 pub fn rdma_endpoints(first: Option<SocketAddr>, gateways: &[String], sockets: &Path) -> Vec<RdmaEndpoints> {
     let Some(first) = first else { return Vec::new() };
     let endpoints = |(offset, name): (u16, &String)| RdmaEndpoints {

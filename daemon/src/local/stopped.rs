@@ -1,4 +1,4 @@
-//! The folder of a cluster of this machine while the cluster does not run: where its replicas and targets are.
+//! Access to the replica and target directories of a stopped single-machine cluster.
 
 use crate::config::{self, Plan};
 use crate::files::PathContext;
@@ -9,7 +9,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use tenfour_metadata::restore::is_unfinished;
 
-/// Refuses to start a cluster of which only some replicas were put into their places.
+/// Fails if an interrupted metadata restore may have replaced only some of the replicas.
 pub fn ensure_no_unfinished_restore(root: &Path, replicas: usize) -> Result<()> {
     if (1..=replicas as u64).any(|number| is_unfinished(&meta_dir(root, number))) {
         bail!(
@@ -20,7 +20,7 @@ pub fn ensure_no_unfinished_restore(root: &Path, replicas: usize) -> Result<()> 
     Ok(())
 }
 
-/// A cluster's folder while the cluster does not run, locked so that it stays so.
+/// The directory of a stopped cluster, locked so that the cluster cannot start.
 pub struct StoppedCluster {
     root: PathBuf,
     plan: Plan,
@@ -28,20 +28,19 @@ pub struct StoppedCluster {
 }
 
 impl StoppedCluster {
-    /// Locks it.
     pub fn lock(root: &Path) -> Result<Self> {
         let root = root.canonicalize().with_path(root)?;
         Ok(Self { plan: config::read(&root.join("cluster.toml"))?, _lock: lock(&root)?, root })
     }
 
-    /// The metadata replicas: number, address, and folder of the data.
+    /// Returns the id, address and data directory of each metadata replica.
     pub fn replicas(&self) -> Vec<(u64, SocketAddr, PathBuf)> {
         let replica =
             |(number, address): (u64, &SocketAddr)| (number, *address, meta_dir(&self.root, number));
         (1..).zip(&self.plan.metadata).map(replica).collect()
     }
 
-    /// The folders of all targets.
+    /// Returns the directories of all targets.
     pub fn targets(&self) -> Vec<PathBuf> {
         self.plan.node_numbers().into_iter().map(|number| target_dir(&self.root, number)).collect()
     }

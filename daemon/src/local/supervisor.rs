@@ -1,7 +1,6 @@
-//! Processes of this machine's cluster: started, watched, started again when they die, stopped in order.
+//! Supervises the processes of a single-machine cluster: starts them, restarts them when they die, and stops them gracefully.
 //!
-//! A child tells that it is ready by a line on its standard output. Its standard input is a pipe that this process holds, so
-//! that it ends by itself when this process is gone, however that came about.
+//! A child signals readiness with a line on its standard output. Its standard input is a pipe held by this process, so the child exits when this process does, for whatever reason.
 
 use crate::files::{PathContext, free_bytes, write_private_text};
 use crate::process::READY_LINE;
@@ -18,47 +17,43 @@ use tokio::process::{Child, Command};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep, timeout};
 
-/// How long an orderly stop may take before the child is killed.
+/// How long a graceful stop may take before the child is killed.
 const STOP_TIMEOUT: Duration = Duration::from_secs(30);
-/// How much of a log's end is searched for the reason why a process ended.
+/// Number of bytes at the end of a log that are searched for the reason of an exit.
 const LOG_TAIL_BYTES: u64 = 4096;
-/// The pause before a process that died is started again: doubled each time up to the second, back to the first after a minute of life.
+/// Initial and maximum restart delay. The delay doubles with each restart, and resets after a minute of uptime.
 const RESTART_BACKOFF: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(10));
 
 /// Environment variable: a program that is started instead of each process, with the process's name and command line, and executes that itself.
 /// The test harness uses it to enter network namespaces and mount small disks.
 const LAUNCHER: &str = "TENFOUR_LAUNCHER";
 
-/// What to run.
+/// Describes a process to supervise.
 #[derive(Clone, Debug)]
 pub struct ProcessSpec {
-    /// Its name, for people.
+    /// Name used in messages.
     pub name: String,
-    /// Arguments of this same binary.
+    /// Arguments for the `tenfour` binary.
     pub arguments: Vec<String>,
-    /// Where its standard error goes, appended.
+    /// File that the child's standard error is appended to.
     pub log: PathBuf,
-    /// Whether it is started again when it dies.
+    /// Whether to restart the process when it dies.
     pub restart: bool,
-    /// A file that it is started with: written again, as it was at first, when somebody removed it together with its folder.
+    /// The process's configuration file. If it is missing at a restart, it is recreated with its original contents.
     pub config_file: Option<PathBuf>,
 }
 
-/// How it stands.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum State {
-    /// Not yet ready.
     Starting,
-    /// It serves.
     Ready {
-        /// Its process id.
         pid: u32,
     },
-    /// It was stopped or killed on purpose.
+    /// Stopped or killed on request.
     Stopped,
-    /// It ended by itself.
+    /// Exited unexpectedly.
     Died {
-        /// How, and what its log ends with.
+        /// The exit status and the last log line.
         reason: String,
     },
 }
@@ -69,9 +64,8 @@ enum Control {
     Stop(oneshot::Sender<()>),
 }
 
-/// One process under watch.
+/// Handle to a supervised process.
 pub struct Process {
-    /// Its name.
     pub name: String,
     restart: bool,
     control: mpsc::Sender<Control>,
@@ -79,7 +73,7 @@ pub struct Process {
 }
 
 impl Process {
-    /// Starts it.
+    /// Starts the process and its supervisor task.
     pub fn spawn(spec: ProcessSpec) -> Self {
         let (control, inbox) = mpsc::channel(8);
         let (report, state) = watch::channel(State::Starting);
@@ -92,7 +86,7 @@ impl Process {
         Self { name, restart, control, state }
     }
 
-    /// Its process id while it serves.
+    /// Returns the process id if the process is ready.
     pub fn pid(&self) -> Option<u32> {
         match *self.state.borrow() {
             State::Ready { pid } => Some(pid),
@@ -100,8 +94,7 @@ impl Process {
         }
     }
 
-    /// Waits until it serves. One that is not started again has failed when it died; of one that is, the last reason is told
-    /// when it takes too long.
+    /// Waits until the process is ready, and returns its id. Fails at once if it dies and will not be restarted. Otherwise the timeout error includes the reason for its last exit.
     pub async fn ready(&self, deadline: Duration) -> Result<u32> {
         let mut state = self.state.clone();
         let mut reason = None;
@@ -123,17 +116,17 @@ impl Process {
         })
     }
 
-    /// SIGKILL, and it stays dead until it is started.
+    /// Sends SIGKILL. The process is not restarted until `start` is called.
     pub async fn kill(&self) {
         self.send_control(Control::Kill).await;
     }
 
-    /// An orderly stop.
+    /// Stops the process gracefully.
     pub async fn stop(&self) {
         self.send_control(Control::Stop).await;
     }
 
-    /// Starts it again after a kill or a stop.
+    /// Restarts the process after `kill` or `stop`.
     pub async fn start(&self) {
         let _ = self.control.send(Control::Start).await;
     }
@@ -186,7 +179,7 @@ impl Supervisor {
         }
     }
 
-    /// The process, and how long its log was before.
+    /// Spawns the child, and returns it with the previous length of its log.
     fn launch(&self) -> Result<(Child, u64)> {
         if let Some((path, text)) = self.config_file.as_ref().filter(|(path, _)| !path.exists()) {
             path.parent().map_or(Ok(()), std::fs::create_dir_all).with_path(path)?;
@@ -215,7 +208,7 @@ impl Supervisor {
         inbox: &mut mpsc::Receiver<Control>,
     ) -> ExitCause {
         let pid = child.id().unwrap_or(0);
-        // Held here: waiting for a child that still has its standard input would close it.
+        // Take stdin out of the child, because `Child::wait` would close it.
         let mut stdin = child.stdin.take();
         let mut lines = child.stdout.take().map(|stdout| BufReader::new(stdout).lines());
         loop {
@@ -254,7 +247,7 @@ impl Supervisor {
         }
     }
 
-    /// Waits for a child whose standard input was closed; kills it when that takes too long.
+    /// Waits for a child whose standard input was closed, and kills it after `STOP_TIMEOUT`.
     async fn wait_or_kill(&self, child: &mut Child) {
         let max_wait = STOP_TIMEOUT.scaled();
         if timeout(max_wait, child.wait()).await.is_err() {
@@ -281,7 +274,7 @@ async fn next_line<R: tokio::io::AsyncBufRead + Unpin>(
     }
 }
 
-/// Waits for an order to start, or for the pause before a restart; `false` when nobody can order any more.
+/// Waits for `Control::Start` or for the restart delay. Returns `false` if the control channel is closed.
 async fn wait_for_start(inbox: &mut mpsc::Receiver<Control>, pause: Option<Duration>) -> bool {
     let mut pause = pause;
     loop {
@@ -305,7 +298,7 @@ async fn wait_for_start(inbox: &mut mpsc::Receiver<Control>, pause: Option<Durat
     }
 }
 
-/// The last line of the log, without the first `logged` bytes, which an earlier run wrote: most likely it says why the process ended.
+/// Describes the last log line after `log_offset`, which usually says why the process exited. Earlier bytes belong to a previous run.
 fn last_line(log: &Path, log_offset: u64) -> String {
     let (tail, shown) = (tail(log, log_offset).unwrap_or_default(), log.display());
     let summary = match tail.lines().rev().find(|line| !line.trim().is_empty()) {
@@ -321,7 +314,7 @@ fn last_line(log: &Path, log_offset: u64) -> String {
 fn tail(log: &Path, log_offset: u64) -> std::io::Result<String> {
     let mut file = File::open(log)?;
     let length = file.metadata()?.len();
-    // A log that is shorter than it was has been truncated since.
+    // A log shorter than `log_offset` has been truncated.
     let start = if length < log_offset { 0 } else { log_offset };
     file.seek(SeekFrom::Start(length.saturating_sub(LOG_TAIL_BYTES).max(start)))?;
     let mut tail = Vec::new();

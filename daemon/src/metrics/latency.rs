@@ -1,4 +1,4 @@
-//! How long requests, disks and metadata replicas take: histograms, with what belongs to them.
+//! Latency histograms and related metrics of requests, disks and metadata replicas.
 
 use super::page::{Labels, MetricsPage};
 use prometheus_client::encoding::{EncodeMetric, MetricEncoder, NoLabelSet};
@@ -9,7 +9,7 @@ use tenfour_metadata_client::api::cluster::ClusterStatus;
 use tenfour_ops::counters::{BucketMetrics, RequestMetrics};
 use tenfour_types::metrics::{BOUNDS_MICROS, DiskMetrics, HistogramSnapshot, ReplicaMetrics};
 
-/// Times that were counted elsewhere.
+/// Exports histogram snapshots that were recorded elsewhere.
 #[derive(Debug)]
 struct Histograms(Vec<(Labels, HistogramSnapshot)>);
 
@@ -43,7 +43,7 @@ impl MetricsPage {
         self.0.register(format!("tenfour_{name}"), help, Histograms(times.into_iter().collect()));
     }
 
-    /// What gateways have counted of their requests, by the names of the gateways.
+    /// Adds the request metrics of each named gateway.
     pub fn requests(&mut self, gateways: &[(String, RequestMetrics)]) {
         let gateway_labels = |gateway: &String| vec![("gateway", gateway.clone())];
         let completed = gateways.iter().flat_map(|(gateway, metrics)| {
@@ -112,7 +112,7 @@ impl MetricsPage {
         self.totals("gateway_bucket_request_sent_bytes", help, values(|metrics| metrics.sent));
     }
 
-    /// How long disks take, as their nodes have told.
+    /// Adds the disk metrics that the nodes reported.
     pub fn disks(&mut self, status: &ClusterStatus) {
         let each = || {
             let reported = status.figures.iter();
@@ -141,7 +141,7 @@ impl MetricsPage {
         self.gauges("target_unread_segments", help, unread);
     }
 
-    /// How long metadata replicas take, by their ids.
+    /// Adds the flush and commit latencies of each metadata replica.
     pub fn replicas(&mut self, replicas: &BTreeMap<u64, ReplicaMetrics>) {
         let replica = |id: &u64| ("replica", id.to_string());
         let flushes = replicas.iter().map(|(id, metrics)| (vec![replica(id)], metrics.flushes.clone()));

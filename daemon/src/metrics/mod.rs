@@ -1,6 +1,6 @@
-//! Metrics for Prometheus: the page, and the small server that shows it to whoever reaches its address.
+//! Prometheus metrics, and the unauthenticated HTTP endpoint that serves them.
 //!
-//! `tenfour exporter` shows the whole cluster, a gateway with the option `metrics` itself.
+//! `tenfour exporter` covers the whole cluster. A gateway with the `metrics` option exports only its own.
 
 mod latency;
 mod page;
@@ -14,7 +14,7 @@ use tokio::net::TcpListener;
 
 const FORMAT: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
-/// Shows the page to whoever asks, for as long as this is polled.
+/// Serves `/metrics` until the future is dropped.
 pub async fn serve(listener: &TcpListener, page: impl AsyncFn() -> MetricsPage) {
     let respond = async || {
         let mut response = text_reply(StatusCode::OK, page().await.into_text());

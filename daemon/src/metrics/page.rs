@@ -1,4 +1,4 @@
-//! What one scrape shows. Names and units are those that Prometheus asks for: base units, `_total` behind what only grows.
+//! Builds the metrics page for one scrape. Names follow Prometheus conventions: base units, and `_total` on counters.
 
 use crate::report::counters::Counters;
 use prometheus_client::encoding::text::encode;
@@ -24,15 +24,15 @@ pub(super) type Labels = Vec<(&'static str, String)>;
 type Gauges = Family<Labels, Gauge<f64, AtomicU64>>;
 type Totals = Family<Labels, Counter<f64, AtomicU64>>;
 
-/// Metrics with their values of this moment.
+/// The metrics of one scrape.
 #[derive(Default)]
 pub struct MetricsPage(pub(super) Registry);
 
 impl MetricsPage {
-    /// As Prometheus reads it.
+    /// Encodes the page in the OpenMetrics text format.
     pub fn into_text(self) -> String {
         let mut text = String::new();
-        // A String takes everything.
+        // Writing to a `String` cannot fail.
         let _ = encode(&mut text, &self.0);
         text
     }
@@ -49,7 +49,7 @@ impl MetricsPage {
         self.gauges(name, help, [(Vec::new(), value)]);
     }
 
-    /// `name` without `_total`, which is put behind it.
+    /// Adds a counter family. The encoder appends `_total` to `name`.
     pub(super) fn totals(&mut self, name: &str, help: &str, values: impl IntoIterator<Item = (Labels, f64)>) {
         let family = Totals::default();
         for (labels, value) in values {
@@ -58,7 +58,7 @@ impl MetricsPage {
         self.0.register(format!("tenfour_{name}"), help, family);
     }
 
-    /// Whether the metadata service does.
+    /// Records whether the metadata service responded.
     pub fn metadata_up(&mut self, is_up: bool) {
         let help =
             "1 if the metadata service responded to this scrape; otherwise only gateway metrics are present";
@@ -96,7 +96,7 @@ impl MetricsPage {
         }
     }
 
-    /// Nothing as long as no bucket has had rules.
+    /// Adds lifecycle progress. Adds nothing if no bucket has ever had rules.
     pub fn lifecycle(&mut self, lifecycle: &Lifecycle) {
         let Some(midnight_ms) = lifecycle.midnight_ms() else { return };
         let help = "Midnight that started the latest lifecycle round, in seconds since 1970";
@@ -105,7 +105,7 @@ impl MetricsPage {
         self.gauge("lifecycle_groups_done", help, lifecycle.groups_done() as f64);
     }
 
-    /// By the names of their targets.
+    /// Adds the backlog metrics of each event target.
     fn events(&mut self, backlogs: &BTreeMap<String, Backlog>) {
         let each = |value: fn(&Backlog) -> f64| {
             backlogs.iter().map(move |(target, backlog)| (vec![("target", target.clone())], value(backlog)))
@@ -121,7 +121,7 @@ impl MetricsPage {
         self.gauges("event_target_failing", help, each(|of| f64::from(u8::from(!of.error.is_empty()))));
     }
 
-    /// What buckets hold, by their names.
+    /// Adds the usage and quotas of each bucket.
     pub fn buckets(&mut self, buckets: &[BucketUsageReport]) {
         let each = |value: fn(&BucketUsageReport) -> Option<u64>| {
             let labels_of = |usage: &BucketUsageReport| {
@@ -139,7 +139,7 @@ impl MetricsPage {
         self.gauges("bucket_quota_bytes", help, each(|usage| usage.quota.bytes));
     }
 
-    /// Of each metadata replica and group.
+    /// Adds the memtable flush wait of each metadata replica and group.
     pub fn flushes(&mut self, waits: &[FlushWait]) {
         let values = waits.iter().map(|wait| {
             let labels = vec![("replica", wait.replica.to_string()), ("group", wait.group.0.to_string())];
@@ -151,7 +151,7 @@ impl MetricsPage {
 
     fn redundancy(&mut self, health: &Health) {
         let Health { effective_map, stripes, tolerance, .. } = health;
-        // Numbers can be compared, and a metric that is missing wakes nobody.
+        // Export -1 rather than omit the metric, since a missing metric triggers no alert.
         let or_none = |count: Option<usize>| count.map_or(-1.0, |count| count as f64);
         if !effective_map.groups.is_empty() {
             let help = "Number of further node losses that all objects survive; -1 if some objects are unreadable now";
@@ -233,7 +233,7 @@ impl MetricsPage {
         self.gauge("object_bytes_left_at_full_width", help, left.at_full_width as f64);
     }
 
-    /// Every counter under its own name.
+    /// Adds each gateway counter as its own metric.
     pub fn gateways(&mut self, gateways: &[(String, Counters)]) {
         let names = gateways.first().into_iter().flat_map(|(_, counters)| counters.keys());
         for name in names {
@@ -247,7 +247,7 @@ impl MetricsPage {
             let help = "See `Counters` in api/ops/src/counters.rs";
             match name.strip_suffix("_nanos") {
                 Some(stage) => self.totals(&format!("gateway_{stage}_seconds"), help, values(1e-9)),
-                // These can fall.
+                // These values can decrease, so they are gauges.
                 None if name == "cache_bytes" || name.starts_with("master_key_") => {
                     self.gauges(&format!("gateway_{name}"), help, values(1.0));
                 }

@@ -10,7 +10,7 @@ use tokio::time::sleep;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Keeps `readiness` up to date for the replica at `own`. It is found by address, since its id changes when it replaces a lost store.
+/// Keeps `readiness` up to date for the replica at `own`. The replica is identified by address, since its id changes when it replaces a lost store.
 pub(super) async fn monitor(config: &MetadataConfig, own: &HostPort, readiness: &Readiness) -> Infallible {
     let mut previous = None;
     loop {
@@ -33,7 +33,7 @@ fn check(status: &MetadataStatus, previous: &MetadataStatus, own: &HostPort) -> 
     for leader_view in status.groups() {
         let GroupStatus { group, voters, learners, .. } = leader_view;
         let is_member = voters.contains(&id) || learners.contains(&id);
-        // Groups may live on other replicas. But a silent voter may be the lost store that this replica is about to replace.
+        // A group need not include this replica. However, an unresponsive voter may be the lost store that this replica is about to replace.
         if !voters.contains(&id) && (!voters.iter().all(responds) || (!is_member && *group == MetaGroupId(0)))
         {
             return Err(NotReady::NotVoter(group.0));

@@ -1,4 +1,4 @@
-//! `codec = …`: who encodes in this process, and why.
+//! Selects this process's erasure encoder from the `codec` option, and logs the reason.
 
 use anyhow::{Context, Result};
 use std::sync::Arc;
@@ -6,13 +6,13 @@ use tenfour_erasure::Codec;
 use tenfour_gateway::Gateway;
 use tenfour_gpu::{Gpu, When};
 
-/// The codec of a gateway.
+/// A gateway's erasure codec, and the GPU that it uses, if any.
 pub struct Encoder {
     codec: Arc<dyn Codec>,
     gpu: Option<Gpu>,
 }
 
-/// Refuses a codec that this machine does not have, before any process is started.
+/// Checks that the codec is available on this machine, before any process is started.
 pub fn check(name: &str) -> Result<()> {
     match name {
         "auto" | "cpu" => Ok(()),
@@ -21,7 +21,7 @@ pub fn check(name: &str) -> Result<()> {
     }
 }
 
-/// The codec of that name. A GPU that `auto` finds is used after [`Encoder::calibrate`].
+/// Opens the named codec. A GPU found by `auto` is used only after [`Encoder::calibrate`].
 pub fn open(name: &str) -> Result<Encoder> {
     let cpu = tenfour_erasure::best;
     let processors = std::thread::available_parallelism().map_or(1, usize::from);
@@ -53,13 +53,11 @@ fn on_cpu(codec: Arc<dyn Codec>, reason: &str) -> Encoder {
 }
 
 impl Encoder {
-    /// For the gateway's configuration.
     pub fn codec(&self) -> Arc<dyn Codec> {
         self.codec.clone()
     }
 
-    /// Once the gateway has its memory: lets the GPU read it where it is, and measures both sides. Under a second. A GPU that is never used
-    /// is let go of: others may want it.
+    /// Registers the gateway's pool with the GPU for direct access, and benchmarks the GPU against the CPU, in under a second. A GPU that would never be used is released for other processes.
     pub fn calibrate(&mut self, gateway: &Gateway) {
         let Some(gpu) = &self.gpu else { return };
         let pool = gateway.pool().clone();
@@ -76,14 +74,14 @@ impl Encoder {
             }
             Err(error) => tracing::warn!(%error, %gpu, "failed to benchmark the GPU"),
         }
-        // One that was given up stays, for its counters.
+        // Keep a GPU that has failed, so that its counters are still reported.
         let is_idle = !gpu.is_of_use() && gpu.lost().is_none();
         if let Some(gpu) = self.gpu.take_if(|_| is_idle) {
             gpu.release();
         }
     }
 
-    /// What the GPU's counters are, where there is one.
+    /// Returns the GPU's counters, if there is a GPU.
     pub fn counters(&self) -> impl Iterator<Item = (String, u64)> {
         let counters = self.gpu.iter().flat_map(Gpu::counted);
         counters.map(|(name, value)| (name.to_owned(), value))
@@ -105,7 +103,7 @@ mod tests {
         assert!(wrong.contains("auto, cpu, gpu") && wrong.contains("scalar"), "{wrong}");
     }
 
-    /// On a machine with a GPU it is one, and elsewhere the error says what was looked for.
+    /// Without a GPU, the error must name the libraries that were searched for.
     #[test]
     fn gpu_opens_or_error_names_what_is_missing() {
         let has_gpu = Gpu::look().is_ok();

@@ -1,4 +1,4 @@
-//! The console of a gateway: a listener of its own, with pages beside S3.
+//! The gateway's console listener, which serves the web console as well as S3.
 
 use crate::config::{GatewayFile, SignInSection};
 use crate::hosts::listen_address;
@@ -14,12 +14,12 @@ use tenfour_s3::{HttpConfig, Server};
 use tenfour_types::Scaled;
 use tokio::time::sleep;
 
-/// People's browsers take a few connections each.
+/// Each browser opens a few connections.
 const CONNECTIONS_MAX: usize = 256;
-/// While its port is in use, it is tried again so often.
+/// Interval between bind attempts while the port is in use.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
-/// How the console is served, where it is wanted: as S3 is at `s3`, but for its port. Hosts name no buckets there.
+/// Derives the console's HTTP configuration from that of S3, or returns `None` if the console is disabled. Virtual-hosted-style requests are turned off.
 pub fn config(
     file: &GatewayFile,
     s3: &HttpConfig,
@@ -39,7 +39,7 @@ pub fn config(
     Ok(Some((http, AdminConfig { console, ..admin.clone() })))
 }
 
-/// Serves it until `shutdown` resolves. S3 does not stand or fall with it: while its port is in use, it waits.
+/// Serves the console until `shutdown` resolves. If its port is in use, it retries without affecting S3.
 pub async fn serve(
     gateway: &Gateway,
     config: Option<(HttpConfig, AdminConfig)>,
@@ -67,7 +67,7 @@ pub async fn serve(
     listener.run(shutdown).await;
 }
 
-/// What a browser is told.
+/// Returns the console's URL.
 pub fn url(at: SocketAddr, is_tls: bool) -> String {
     format!("{}://{at}/", if is_tls { "https" } else { "http" })
 }

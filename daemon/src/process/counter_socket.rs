@@ -1,7 +1,6 @@
-//! What a gateway has counted, for whoever operates it: Unix sockets that answer a connection with all of it and hang up, and a line in the log
-//! from time to time.
+//! Exposes a gateway's counters on Unix sockets, and logs them periodically. A socket writes a full snapshot to each connection and closes it.
 //!
-//! Who may open the socket is what its mode says: its owner. Nothing can be changed through it.
+//! The sockets are read-only, and accessible only to their owner.
 
 use crate::report::counters::Counters;
 use anyhow::{Context, Result};
@@ -15,21 +14,21 @@ use tokio::io::AsyncWriteExt;
 use tokio::net::UnixListener;
 use tokio::time::timeout;
 
-/// A reader takes so long, or is hung up on.
+/// A client that takes longer than this to read the snapshot is disconnected.
 const READ_TIMEOUT: Duration = Duration::from_secs(2);
-/// After a failed `accept(2)`, so long until the next.
+/// Delay after a failed `accept(2)`.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 /// How often the counters are logged, when they have changed.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
-/// A socket that is taken away when it is dropped.
+/// A listening socket whose file is removed on drop.
 pub struct CounterSocket {
     listener: UnixListener,
     path: PathBuf,
 }
 
 impl CounterSocket {
-    /// Listens at a path, in place of a gateway that has ended: gateways of one name never run at the same time.
+    /// Listens at `path`, replacing any stale socket. This is safe because gateways with the same name never run concurrently.
     pub fn open(path: &Path) -> Result<Self> {
         let context = || format!("failed to listen on {}", path.display());
         match std::fs::remove_file(path) {
@@ -43,7 +42,7 @@ impl CounterSocket {
         Ok(Self { listener, path: path.to_owned() })
     }
 
-    /// Answers one reader after the other, for ever.
+    /// Serves clients one at a time. Never returns.
     pub async fn serve<T: Serialize>(&self, snapshot: impl Fn() -> T) {
         loop {
             let Ok((mut reader, _)) = self.listener.accept().await else {
@@ -51,7 +50,7 @@ impl CounterSocket {
                 continue;
             };
             let text = serde_json::to_vec(&snapshot()).unwrap_or_default();
-            // A reader that does not read is its own loss.
+            // A failed or timed-out write affects only that client.
             let _ = timeout(READ_TIMEOUT.scaled(), reader.write_all(&text)).await;
         }
     }
@@ -59,12 +58,12 @@ impl CounterSocket {
 
 impl Drop for CounterSocket {
     fn drop(&mut self) {
-        // What is left there is taken over by the next start.
+        // If this fails, the next start replaces the file.
         let _ = std::fs::remove_file(&self.path);
     }
 }
 
-/// Logs what the counters have become, for ever.
+/// Logs the counters periodically. Never returns.
 pub async fn log(snapshot: impl Fn() -> Counters) {
     let mut logged = Counters::new();
     loop {

@@ -1,6 +1,6 @@
-//! Whether a node's `id` belongs to another machine, from which its configuration file was copied.
+//! Detects a node `id` that belongs to another machine, because the configuration file was copied from there.
 //!
-//! The cluster would take this machine for the other one, miss the disks of that one here, and give them up.
+//! The cluster would otherwise mistake this machine for the other one, find its disks missing, and mark them lost.
 
 use crate::config::{NodeFile, TargetSection};
 use anyhow::{Result, bail};
@@ -11,8 +11,7 @@ use tenfour_placement::{ClusterMap, TargetState};
 use tenfour_rdma::{Advertised, Endpoint, ListenEndpoint};
 use tenfour_types::{NodeId, TargetId};
 
-/// Refuses to make new targets for a node that the cluster knows at other addresses, and with disks of which none is here. One that only waits for
-/// its disks may do so.
+/// Rejects creating new targets if the cluster knows this node at other addresses and none of its disks is present. A node that is only waiting for its disks is allowed to start.
 pub async fn reject_duplicate_id(file: &NodeFile, map: &ClusterMap, listen: &[ListenEndpoint]) -> Result<()> {
     let (id, cluster) = (NodeId(file.id), file.cluster.cluster_id()?);
     let Some(known) = map.nodes.get(&id) else { return Ok(()) };
@@ -22,7 +21,7 @@ pub async fn reject_duplicate_id(file: &NodeFile, map: &ClusterMap, listen: &[Li
     if known.is_empty() || local.is_empty() || local.iter().any(|address| known.contains(address)) {
         return Ok(());
     }
-    // `tenfour up` may be given other addresses of its one machine.
+    // `tenfour up` may be restarted with other addresses of the same machine.
     let is_local = known.iter().any(|address| TcpListener::bind((*address, 0)).is_ok());
     let is_new = |section: &TargetSection| {
         section.replace_lost && !is_local || !map.targets.contains_key(&TargetId(section.id))
@@ -43,7 +42,7 @@ pub async fn reject_duplicate_id(file: &NodeFile, map: &ClusterMap, listen: &[Li
     Ok(())
 }
 
-/// Addresses tell machines apart; paths of sockets do not. Names that no longer resolve are left out.
+/// Resolves endpoints to IP addresses. Skips socket paths, which do not identify a machine, and names that no longer resolve.
 async fn addresses(endpoints: impl Iterator<Item = Endpoint>) -> Vec<IpAddr> {
     let resolved =
         join_all(endpoints.map(async |endpoint| endpoint.resolved().await.unwrap_or_default())).await;

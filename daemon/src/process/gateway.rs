@@ -1,7 +1,6 @@
-//! `tenfour gateway`: S3 over HTTP and over RDMA for clients, the fabric towards the nodes.
+//! `tenfour gateway`: serves S3 over HTTP and RDMA, and accesses the nodes over the fabric.
 //!
-//! The port comes first, the lease last: a gateway that cannot start has disturbed nobody, not even another one of its name. And the lease is
-//! given back however the process ends in order, also when it was asked to while it started.
+//! The port is bound first and the lease taken last, so that a gateway that fails to start does not disturb a running one of the same name. The lease is released on every orderly exit, including a shutdown requested during startup.
 
 use super::codec::{self, Encoder};
 use super::monitoring::MonitoringEndpoints;
@@ -34,17 +33,17 @@ use tenfour_types::{HostPort, Scaled};
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-/// A day of lifecycle rules is no shorter.
+/// Minimum length of a lifecycle day.
 const LIFECYCLE_DAY_MIN: Duration = Duration::from_secs(1);
-/// Each time makes an object for each bucket that is logged.
+/// Minimum interval between bucket log deliveries, each of which creates one object per logged bucket.
 const BUCKET_LOGS_INTERVAL_MIN: Duration = Duration::from_secs(1);
-/// Of core(5): the headers of programs and libraries, and no memory.
+/// `coredump_filter` value (see core(5)) that dumps ELF headers and no memory.
 const CORE_DUMP_WITHOUT_MEMORY: &str = "0x10";
-/// What is said to those who come too early.
+/// Response to requests that arrive before the gateway is ready.
 const STARTING_MESSAGE: &str =
     "the gateway is starting and waiting for the metadata service; see its log for details";
 
-/// Serves until it is asked to end.
+/// Runs the gateway until shutdown is requested.
 pub async fn run(arguments: ProcessArguments) -> Result<()> {
     let (path, mut file) = arguments.file::<GatewayFile>()?;
     logging::reload_on_sighup(&arguments, &file)?;
@@ -91,15 +90,14 @@ pub async fn run(arguments: ProcessArguments) -> Result<()> {
     served
 }
 
-/// Leaves the memory of this process, in which keys and objects lie, out of core dumps: those say which threads there were, and where they stood.
-/// What is done with a key leaves traces of it on stacks and in the memory of libraries, so that marking single pages would not be enough.
+/// Excludes this process's memory, which holds keys and object data, from core dumps; they still record threads and registers. Excluding single pages would not be enough, because key operations leave copies on stacks and in library memory.
 fn exclude_memory_from_core_dumps() {
     if let Err(error) = std::fs::write("/proc/self/coredump_filter", CORE_DUMP_WITHOUT_MEMORY) {
         tracing::warn!(%error, "failed to exclude memory from core dumps: they would contain encryption keys");
     }
 }
 
-/// A gateway with a lease, as soon as metadata answers; none, if the process is asked to end before.
+/// Starts the gateway once the metadata service responds. Returns `None` if shutdown is requested first.
 async fn start(
     file: &GatewayFile,
     config: GatewayConfig,
@@ -114,7 +112,7 @@ async fn start(
     let mut starting = tokio::spawn(Gateway::start(config));
     let (started, is_shutdown_requested) = tokio::select! {
         started = &mut starting => (started, false),
-        // It may have its lease by now.
+        // Let the start finish: it may already have taken a lease, which must be released.
         _ = signals.recv() => ((&mut starting).await, true),
     };
     match started?.context("failed to start the gateway") {
@@ -126,7 +124,7 @@ async fn start(
     }
 }
 
-/// Where clients are served.
+/// The client-facing listeners.
 struct Listeners {
     http: Server,
     rdma: Option<RdmaServer>,
@@ -152,7 +150,7 @@ async fn open_listeners(
     Ok(Listeners { http, rdma })
 }
 
-/// Serves until the process is asked to end, and what runs then is finished.
+/// Serves until shutdown is requested and in-flight requests have finished.
 async fn serve(
     file: &GatewayFile,
     (Listeners { http, rdma }, console): (Listeners, Option<(HttpConfig, AdminConfig)>),
@@ -198,7 +196,7 @@ async fn serve(
     drop((backups, lifecycle, repacker, events));
 }
 
-/// Resolves when the gateway is to end: after SIGTERM, not before load balancers had the time to turn away, or it is asked again.
+/// Resolves when the gateway should stop. After SIGTERM it first waits for `drain`, so that load balancers can move traffic away; a second signal ends the wait.
 async fn wait_for_drain(gateway: &Gateway, drain: Duration, signals: &mut ShutdownSignals) {
     let signal = signals.recv().await;
     gateway.start_draining();
@@ -215,7 +213,7 @@ async fn wait_for_drain(gateway: &Gateway, drain: Duration, signals: &mut Shutdo
     }
 }
 
-/// Traces requests, where that is wanted.
+/// Opens the request tracer, if tracing is configured.
 fn tracer(file: &GatewayFile) -> Result<Tracer> {
     match &file.tracing {
         Some(section) => Ok(Tracer::open(section.config(&name(file)))?),
@@ -223,13 +221,13 @@ fn tracer(file: &GatewayFile) -> Result<Tracer> {
     }
 }
 
-/// What the cluster calls it.
+/// Returns the gateway's name in the cluster.
 fn name(file: &GatewayFile) -> String {
     let host = || rustix::system::uname().nodename().to_string_lossy().into_owned();
     file.name.clone().unwrap_or_else(|| format!("{}/{}", host(), file.listen))
 }
 
-/// Opened before the gateway has a lease: one that cannot log has disturbed nobody. Where there is a console, it shows the last requests.
+/// Opens the audit log. Called before the lease is taken, so that a failure disturbs no other gateway. With a console, recent requests are also kept for display.
 fn audit_log(file: &GatewayFile) -> Result<AuditLog> {
     let log = match &file.audit {
         Some(section) => AuditLog::open(section.config()?)?,
@@ -266,7 +264,7 @@ fn gateway_config(file: &GatewayFile, encoder: &Encoder) -> Result<GatewayConfig
     })
 }
 
-/// What is encrypted unasked, and where clients' keys are taken.
+/// Returns the rules for default encryption and for SSE-C without TLS.
 fn encryption(file: &GatewayFile) -> EncryptionRules {
     if file.sse_c_without_tls && file.tls.is_none() {
         tracing::warn!(
@@ -276,7 +274,7 @@ fn encryption(file: &GatewayFile) -> EncryptionRules {
     EncryptionRules { by_default: file.encrypt, customer_keys_in_plain: file.sse_c_without_tls }
 }
 
-/// How long a day of lifecycle rules is.
+/// Validates the configured length of a lifecycle day.
 pub fn lifecycle_day(day: Period) -> Result<Duration> {
     if day.0 < LIFECYCLE_DAY_MIN || day.0 > defaults::lifecycle_day().0 {
         bail!(
@@ -286,7 +284,7 @@ pub fn lifecycle_day(day: Period) -> Result<Duration> {
     Ok(day.0)
 }
 
-/// S3 over RDMA, where it is wanted.
+/// Returns the configuration for S3 over RDMA, if it is enabled.
 fn rdma_config(file: &GatewayFile) -> Result<Option<RdmaConfig>> {
     if file.rdma_listen.is_empty() {
         return Ok(None);
@@ -299,7 +297,7 @@ fn rdma_config(file: &GatewayFile) -> Result<Option<RdmaConfig>> {
     }))
 }
 
-/// What of `rdma_memory` is for bodies that HTTP headers steer: nothing where there is no RDMA device to move them.
+/// Returns the part of `rdma_memory` reserved for RDMA transfers requested through HTTP headers; zero without an RDMA device.
 fn token_bytes(file: &GatewayFile) -> Result<usize> {
     let bytes = file.rdma_token_memory.as_usize();
     if file.rdma_listen.is_empty() || bytes == 0 || Provider::Verbs.available().is_err() {
@@ -313,7 +311,7 @@ fn token_bytes(file: &GatewayFile) -> Result<usize> {
     Ok(bytes)
 }
 
-/// Bodies that go by RDMA, steered by HTTP headers: none, where S3 is not served over RDMA.
+/// Returns the configuration for RDMA transfers requested through HTTP headers. They are disabled unless S3 over RDMA is served.
 fn token_config(file: &GatewayFile) -> Result<TokenConfig> {
     if file.rdma_listen.is_empty() {
         return Ok(TokenConfig::default());
@@ -328,7 +326,7 @@ fn token_config(file: &GatewayFile) -> Result<TokenConfig> {
         _ => None,
     });
     let address = file.rdma_address.as_deref().map(parse_ip).transpose().context("rdma_address")?;
-    // Also where there is no device: requests are told so then, instead of being told that nobody wants it.
+    // Set even without a device, so that requests are rejected for the missing device and not as disabled.
     let memory_bytes = file.rdma_token_memory.as_usize();
     let default = TokenConfig::default();
     let dc_key = file.rdma_dc_key.unwrap_or(default.dc_key);
@@ -370,7 +368,7 @@ fn bucket_logs_every(period: Period) -> Result<Duration> {
     Ok(period.0)
 }
 
-/// What ETags are, by that name.
+/// Parses the `etag` option.
 pub fn etag(name: &str) -> Result<EtagKind> {
     match name {
         "md5" => Ok(EtagKind::Md5),

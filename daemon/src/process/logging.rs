@@ -1,6 +1,6 @@
-//! What a process logs, as its file says: when it starts, and again whenever it is told to look (SIGHUP).
+//! Applies the logging options of a process's configuration file, at startup and on SIGHUP.
 //!
-//! Nothing else of the file changes before the next start.
+//! No other option is reloaded until the next start.
 
 use super::ProcessArguments;
 use crate::config::{LogOptions, ProcessFile};
@@ -9,13 +9,13 @@ use anyhow::Result;
 use std::io::IsTerminal;
 use tokio::signal::unix::{SignalKind, signal};
 
-/// Logs as the file says from now on, and follows what becomes of it.
+/// Applies the file's logging options, and reloads them on each SIGHUP.
 pub(super) fn reload_on_sighup<T: ProcessFile + LogOptions>(
     arguments: &ProcessArguments,
     file: &T,
 ) -> Result<()> {
     log::reconfigure(file.log_level(), file.log_format())?;
-    // Whoever has started it in a terminal wants it to end with that.
+    // A process started from a terminal should exit on SIGHUP, when the terminal closes.
     if std::io::stdin().is_terminal() {
         return Ok(());
     }
@@ -27,7 +27,7 @@ pub(super) fn reload_on_sighup<T: ProcessFile + LogOptions>(
                 Ok((path, file.log_level().unwrap_or_default().to_owned()))
             });
             match changed {
-                // An error is logged whatever was asked for, but for `off`.
+                // Log at `warn` and `error`, so that the outcome is visible at quiet log levels too.
                 Ok((path, level)) => {
                     tracing::warn!(path = %path.display(), log_level = level, "reloaded the logging options; all other changes take effect at the next start");
                 }

@@ -21,16 +21,16 @@ use tenfour_metadata_client::api::cluster::INDEX_GROUPS_MAX;
 use tenfour_metadata_client::dir::create_private;
 use tenfour_types::HostPort;
 
-/// Descriptors of a group that indexes objects: its store keeps up to 900 files open.
+/// File descriptors per index group, whose store keeps up to 900 files open.
 const DESCRIPTORS_PER_GROUP: usize = 950;
 
-/// Descriptors of a replica's groups: those of the founding, those that have come by splits, and the next one.
+/// Returns the file descriptors needed for a replica's groups: the initial ones, those created by splits, and one more split.
 pub fn descriptors(file: &MetaFile) -> usize {
     let groups = index_groups(&file.folder).max(usize::from(file.index_groups));
     (groups + 1).min(usize::from(INDEX_GROUPS_MAX)) * DESCRIPTORS_PER_GROUP
 }
 
-/// Runs the replica until it is asked to end, or until its Raft core or store died.
+/// Runs the replica until shutdown is requested, or its Raft core or store fails.
 pub async fn run(arguments: ProcessArguments) -> Result<()> {
     let (path, file) = arguments.file::<MetaFile>()?;
     let (readiness, address) = (Readiness::new(), file.ready_listen.clone());
@@ -58,7 +58,7 @@ async fn run_replica(
         tracing::warn!(folder = %dir, %error, "failed to restrict access to the directory: other users may be able to read the secret keys in it");
     }
     let markers = bootstrap_markers(&path, &file.folder);
-    // Whoever founded the cluster need not keep the file, nor take `bootstrap` out.
+    // Once the cluster is bootstrapped, the credentials file may be deleted and `bootstrap` may stay set.
     let may_bootstrap = file.bootstrap && !markers.iter().any(|marker| marker.exists());
     let mut config = server_config(&file, may_bootstrap)?;
     config.bootstrap_markers = markers.into();
@@ -70,7 +70,7 @@ async fn run_replica(
         config.peers.values().cloned().collect(),
     );
     let mut shutdown = pin!(shutdown_signal(arguments.end_with_stdin));
-    // It may wait for others for as long as they are away.
+    // Startup may wait indefinitely for other replicas, so it must be interruptible.
     let server = tokio::select! {
         result = shutdown.as_mut() => return result,
         server = MetadataServer::start(config) => server.context("failed to start the metadata replica")?,
@@ -92,7 +92,7 @@ async fn run_replica(
     fatal.map_or(Ok(()), |reason| bail!("the replica must be restarted: {reason}"))
 }
 
-/// Where the replica with this configuration file and folder notes that the cluster was founded: beside each.
+/// Returns the marker files that record that the cluster was bootstrapped: one next to the configuration file, and one next to the data directory.
 pub fn bootstrap_markers(config: &Path, dir: &Path) -> [PathBuf; 2] {
     [config, dir].map(|place| {
         let mut name = place.file_name().unwrap_or_default().to_owned();
@@ -143,7 +143,7 @@ fn optional_duration(after_ms: u64) -> Option<Duration> {
     (after_ms > 0).then(|| Duration::from_millis(after_ms))
 }
 
-/// Half the time until it is down, unless said otherwise.
+/// Defaults to half of `node_down_after_ms`.
 fn suspect_after(file: &MetaFile) -> Duration {
     Duration::from_millis(file.node_suspect_after_ms.unwrap_or(file.node_down_after_ms / 2))
 }
@@ -152,7 +152,7 @@ fn suspect_after(file: &MetaFile) -> Duration {
 mod tests {
     use super::*;
 
-    /// Of a replica in this folder, beside which its key is.
+    /// Returns the configuration of a replica in `dir`, with its key file next to it.
     fn file(dir: &Path) -> MetaFile {
         let key = dir.with_extension("key");
         crate::files::write_private_text(&key, &"5e".repeat(32)).unwrap();

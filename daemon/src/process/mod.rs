@@ -1,4 +1,4 @@
-//! One process of a cluster: a metadata replica, a node or a gateway, from its configuration file to its orderly end.
+//! Runs one server process (metadata replica, node or gateway), from reading its configuration to orderly shutdown.
 
 mod caught_up;
 pub mod codec;
@@ -30,9 +30,9 @@ use std::path::PathBuf;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::oneshot;
 
-/// What a child prints when it serves.
+/// Line that a server process prints once it is serving.
 pub const READY_LINE: &str = "tenfour: ready";
-/// Descriptors of any process for connections to others, those that are about to close among them.
+/// File descriptors that every process needs for connections, including those that are being closed.
 pub const CONNECTION_DESCRIPTORS: usize = 1024;
 
 /// Options common to all server processes.
@@ -50,7 +50,7 @@ pub struct ProcessArguments {
 }
 
 impl ProcessArguments {
-    /// Where its configuration is, and what it says.
+    /// Returns the path and contents of the process's configuration file.
     fn file<T: ProcessFile>(&self) -> Result<(PathBuf, T)> {
         let path = self.config.clone().map_or_else(|| default_config_path(T::ROLE), Ok)?;
         let file = read_process_config(&path, self.host.as_deref())?;
@@ -58,7 +58,7 @@ impl ProcessArguments {
     }
 }
 
-/// A tokio runtime for a process, then `body` on it.
+/// Creates a Tokio runtime with `workers` threads, and runs `body` on it.
 pub fn run(workers: usize, body: impl Future<Output = Result<()>>) -> Result<()> {
     let mut builder = match workers {
         0 | 1 => tokio::runtime::Builder::new_current_thread(),
@@ -70,8 +70,7 @@ pub fn run(workers: usize, body: impl Future<Output = Result<()>>) -> Result<()>
     outcome
 }
 
-/// Lets the process open as many files as it may, which many systems keep at 1,024 unless it asks for more. Says so when that is less than
-/// `own` and what connections to the rest of the cluster take.
+/// Raises the soft limit on open files, often 1,024 by default, to the hard limit. Warns if that is less than `own` plus the descriptors for cluster connections.
 fn raise_descriptor_limit(own_descriptors: usize) {
     let hard_limit = getrlimit(Resource::Nofile).maximum;
     if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: hard_limit, maximum: hard_limit }) {
@@ -93,16 +92,16 @@ pub fn announce_ready() {
     let _ = writeln!(std::io::stdout(), "{READY_LINE}");
 }
 
-/// How a process is asked to end.
+/// How a shutdown was requested.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Shutdown {
-    /// SIGTERM, as service managers send it: others go on, and may have to turn elsewhere first.
+    /// SIGTERM, as sent by service managers. The rest of the cluster keeps running, so traffic may need to be drained first.
     Graceful,
-    /// SIGINT, or the supervisor's end of standard input: somebody waits for the end of everything.
+    /// SIGINT, or the supervisor closed standard input. Exit without draining.
     Immediate,
 }
 
-/// Listens for requests to end this process.
+/// Listens for shutdown requests.
 pub struct ShutdownSignals {
     interrupt: Signal,
     terminate: Signal,
@@ -110,12 +109,12 @@ pub struct ShutdownSignals {
 }
 
 impl ShutdownSignals {
-    /// From now on signals do not end the process by themselves.
+    /// Installs the handlers. From now on, SIGINT and SIGTERM no longer terminate the process directly.
     pub fn listen(end_with_stdin: bool) -> Result<Self> {
         let (interrupt, terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
         let stdin_closed = end_with_stdin.then(|| {
             let (closed, stdin_closed) = oneshot::channel();
-            // A thread of its own: reading standard input cannot be cancelled, and must not hold up the runtime's end.
+            // Use a dedicated thread: reading standard input cannot be cancelled, and must not block runtime shutdown.
             std::thread::spawn(move || {
                 let _ = std::io::copy(&mut std::io::stdin(), &mut std::io::sink());
                 let _ = closed.send(());
@@ -125,7 +124,7 @@ impl ShutdownSignals {
         Ok(Self { interrupt, terminate, stdin_closed })
     }
 
-    /// Resolves when it is asked, or was since the last time.
+    /// Waits for a shutdown request, including one received since the last call.
     pub async fn recv(&mut self) -> Shutdown {
         let closed = async {
             match self.stdin_closed.as_mut() {
@@ -144,7 +143,7 @@ impl ShutdownSignals {
     }
 }
 
-/// Resolves when the process is asked to end: SIGINT, SIGTERM, or the supervisor's end of standard input.
+/// Resolves on SIGINT or SIGTERM, or when the supervisor closes standard input.
 pub async fn shutdown_signal(end_with_stdin: bool) -> Result<()> {
     ShutdownSignals::listen(end_with_stdin)?.recv().await;
     Ok(())

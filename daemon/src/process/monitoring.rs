@@ -1,4 +1,4 @@
-//! What a gateway shows of itself while it serves: counters and figures at its sockets, a page for Prometheus, and a line in the log.
+//! Exposes a gateway's counters and request metrics: on Unix sockets, as a Prometheus page, and in the log.
 
 use super::counter_socket::{self, CounterSocket};
 use crate::config::GatewayFile;
@@ -11,7 +11,7 @@ use std::future::pending;
 use tenfour_gateway::Gateway;
 use tokio::net::TcpListener;
 
-/// Where it does.
+/// A gateway's metrics listeners.
 pub(super) struct MonitoringEndpoints {
     name: String,
     buckets_max: usize,
@@ -21,7 +21,7 @@ pub(super) struct MonitoringEndpoints {
 }
 
 impl MonitoringEndpoints {
-    /// Listens where the file says, for a gateway of this name.
+    /// Opens the configured listeners for the gateway `name`.
     pub(super) async fn open(file: &GatewayFile, name: String) -> Result<Self> {
         let counters = file.counters.as_deref();
         let metrics = match &file.metrics {
@@ -37,7 +37,7 @@ impl MonitoringEndpoints {
         })
     }
 
-    /// Tells whoever asks, for ever.
+    /// Serves the metrics. Never returns.
     pub(super) async fn run(&self, gateway: &Gateway, counters_fn: &impl Fn() -> Counters) {
         let requests = &gateway.counters().requests;
         requests.set_bucket_limit(self.buckets_max);

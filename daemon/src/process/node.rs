@@ -1,4 +1,4 @@
-//! `tenfour node`: a storage server: its targets, its place in the map, its heartbeat, and what it does in the background: repair, garbage collection, scrub.
+//! `tenfour node`: a storage server. Opens its targets, registers in the cluster map, sends heartbeats, and runs repair, garbage collection and scrub in the background.
 
 use super::duplicate_id::reject_duplicate_id;
 use super::readiness::{NotReady, Readiness};
@@ -29,15 +29,14 @@ use tenfour_types::limits::NODE_HEARTBEAT_MS;
 use tenfour_types::{Level, LogLimiter, NodeId, Scaled, TargetId};
 use tokio::time::{Instant, MissedTickBehavior, interval, interval_at, sleep};
 
-/// Descriptors of a target: 64 segments and 64 files of the index are kept open, and a few more are its journals and its own.
+/// File descriptors per target: 64 segments, 64 index files, and a few for journals and other files.
 pub const DESCRIPTORS_PER_TARGET: usize = 150;
-/// How often a node that does not serve looks whether it was taken out, or let in again.
+/// How often an idle node checks whether it was marked out or returned to service.
 const OUT_POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// A node that has opened its disks for so long says so. One that cannot start, and is started again and again, is as good as silent.
+/// A node starts sending heartbeats once it has been opening its disks for this long. The delay makes a crash-looping node count as silent.
 const OPENING_HEARTBEAT_DELAY: Duration = Duration::from_secs(60);
 
-/// Runs the node until it is asked to end, or has to. One that is taken out stops serving and stays, idle: whoever supervises it has
-/// nothing to start again, and it serves as soon as an operator lets it in.
+/// Runs the node until shutdown or a fatal error. A node that is marked out stops serving but keeps running, so that its supervisor does not restart it, and resumes when an operator returns it to service.
 pub async fn run(arguments: ProcessArguments) -> Result<()> {
     let (path, file) = arguments.file::<NodeFile>()?;
     let (readiness, address) = (Readiness::new(), file.ready_listen.clone());
@@ -81,7 +80,7 @@ async fn run_node(
             shutdown_result = shutdown.as_mut() => return shutdown_result,
             map = retry_until_response(|| metadata.refresh_map()) => map?,
         };
-        // Errors are ignored: it is refused when it registers.
+        // Errors are ignored: a removed node is also rejected when it registers.
         if !map.nodes.contains_key(&id) && was_removed(&metadata, id).await.unwrap_or(false) {
             return Err(NodeRemoved(id).into());
         }
@@ -101,15 +100,15 @@ async fn run_node(
     }
 }
 
-/// Why a node no longer serves, and nothing is wrong with it.
+/// Why a node stopped serving, other than an error.
 enum StopReason {
     Shutdown,
     TakenOut,
-    /// None of its disks is there: it waits for one, and starts with it.
+    /// None of the node's disks was available. It starts again, waiting for one if necessary.
     DiskAppeared,
 }
 
-/// Serves until it is asked to end, is taken out, or has to end for another reason, which is the error.
+/// Serves until shutdown is requested, the node is marked out, or a fatal error occurs.
 async fn serve(
     file: &NodeFile,
     metadata: &Metadata,
@@ -142,7 +141,7 @@ async fn serve(
     outcome
 }
 
-/// A node that serves its disks, and that the cluster knows of.
+/// A registered node that is serving its disks.
 struct RunningNode<'a> {
     node: Node,
     targets: Vec<ConfiguredTarget<'a>>,
@@ -150,7 +149,7 @@ struct RunningNode<'a> {
     timeout: Duration,
 }
 
-/// Opens the disks, and registers the node. `None` when none of its disks was there: now one is, or the node was taken out meanwhile.
+/// Opens the disks and registers the node. If no disk is present, waits until one appears or the node is marked out, and returns `None`.
 async fn start<'a>(
     file: &'a NodeFile,
     metadata: &Metadata,
@@ -201,13 +200,12 @@ async fn start<'a>(
     Ok(None)
 }
 
-/// Whether none of a node's disks is there, and that may change without anybody's doing.
+/// Whether the error means that all disks are missing, and the node should wait for them to be mounted.
 fn should_wait_for_disks(error: &StartError, file: &NodeFile) -> bool {
     error.is_missing() && !file.targets.iter().any(|target| target.replace_lost)
 }
 
-/// Sends heartbeats until something is done, the first one after a while. To open large disks takes longer than a node may be silent before it is
-/// taken out.
+/// Sends heartbeats until `done` resolves, the first one after `after`. Opening large disks can take longer than the silence after which a node is marked out.
 async fn heartbeat_until<T, B: Future>(
     after: Duration,
     send: impl Fn() -> B,
@@ -227,7 +225,7 @@ async fn heartbeat_until<T, B: Future>(
     }
 }
 
-/// What the node does by itself, for as long as this is held.
+/// The node's background tasks, which run until this is dropped.
 struct BackgroundTasks {
     repair: Repair,
     collector: Collector,
@@ -255,7 +253,7 @@ fn is_out(map: &ClusterMap, id: NodeId) -> bool {
     map.nodes.get(&id).is_some_and(|node| node.state == NodeState::Out)
 }
 
-/// Resolves when the map calls a node out, or no longer does.
+/// Resolves when the node's out state in the map equals `out`.
 async fn wait_for_out_state(metadata: &Metadata, id: NodeId, out: bool) {
     while is_out(&metadata.map(), id) != out {
         sleep(OUT_POLL_INTERVAL.scaled()).await;
@@ -291,7 +289,7 @@ fn node_config(
     })
 }
 
-/// The places to listen at; others are told of them, so that each must mean one machine.
+/// Returns the endpoints to listen on. They are advertised to other processes, so wildcard addresses are rejected.
 fn listen_endpoints(file: &NodeFile) -> Result<Vec<ListenEndpoint>> {
     let endpoints = file.fabric.parse::<Fabric>()?.endpoints(&file.listen).context("listen")?;
     for ListenEndpoint { endpoint, .. } in &endpoints {
@@ -304,7 +302,7 @@ fn listen_endpoints(file: &NodeFile) -> Result<Vec<ListenEndpoint>> {
     Ok(endpoints)
 }
 
-/// Refuses a metadata service that was founded again, and empty, since the target served.
+/// Fails if the metadata service was bootstrapped again, empty, since `target` last served.
 fn reject_reinitialised_metadata(target: Option<TargetId>) -> Result<()> {
     let Some(target) = target else { return Ok(()) };
     bail!(
@@ -312,11 +310,9 @@ fn reject_reinitialised_metadata(target: Option<TargetId>) -> Result<()> {
     )
 }
 
-/// Heartbeats until the node is taken out, or this process has to end, and why; a metadata service that does not answer is no reason to
-/// stop serving shards.
+/// Sends heartbeats until the node is marked out or must stop, and returns the reason. The node keeps serving shards while the metadata service is unreachable.
 ///
-/// The node takes a new map with the next beat. Gateways learn of it at once, so that of a change nobody is refused but those who are
-/// behind by more than a beat.
+/// The node adopts a new map at its next heartbeat, while gateways learn of it immediately. A map change therefore rejects only gateways that lag by more than one heartbeat.
 async fn heartbeat_loop(
     metadata: &Metadata,
     file: &NodeFile,
@@ -330,12 +326,12 @@ async fn heartbeat_loop(
     let (mut poisoned, mut opened) = (node.poisoned(), node.open_targets());
     let (mut unconfigured, mut log_limiter) = (UnconfiguredTargets::new(id, *timeout), LogLimiter::default());
     loop {
-        // A poisoned target is told at once, not at the next beat, and so is one that was late.
+        // Report a poisoned target, or one that opened late, without waiting for the next tick.
         tokio::select! {
             _ = ticks.tick() => {}
             Ok(()) = poisoned.changed() => {}
             Ok(()) = opened.changed() => {
-                // Errors are ignored: a target that served before this metadata service was founded collects no garbage on its word.
+                // Errors are ignored: a target that served before this metadata service was bootstrapped does not trust it for garbage collection.
                 reject_reinitialised_metadata(node.unknown_to_metadata(metadata).await.unwrap_or(None))?;
             }
             error = node.all_disks_failed() => match should_wait_for_disks(&error, file) {
@@ -363,7 +359,7 @@ async fn heartbeat_loop(
                 if was_removed(metadata, id).await? {
                     return Err(NodeRemoved(id).into());
                 }
-                // The metadata was restored, and is older than the node.
+                // The metadata was restored from a point before this node registered.
                 bail!("the cluster no longer knows node {}: it registers again after a restart", id.0);
             }
             lost.extend(unconfigured.lost(&map, &configured_ids(targets, node, &map)));
@@ -402,7 +398,7 @@ async fn heartbeat_loop(
                     // The new map has not been announced here yet. Errors are ignored: the next heartbeat tries again.
                     drop(metadata.refresh_map().await);
                 } else if response.epoch < map.epoch {
-                    // The replica lags behind, or the metadata service was founded again after a loss. Errors are ignored, as above.
+                    // The replica lags behind, or the metadata service was bootstrapped again after a loss. Errors are ignored, as above.
                     reject_reinitialised_metadata(node.unknown_to_metadata(metadata).await.unwrap_or(None))?;
                 }
             }

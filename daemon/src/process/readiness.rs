@@ -47,7 +47,7 @@ pub(super) enum NotReady {
     Behind { group: u16, entries: u64 },
 }
 
-/// Whether the process is ready, or why not.
+/// `Ok` if the process is ready, or else the reason why it is not.
 pub(super) struct Readiness(watch::Sender<Result<(), NotReady>>);
 
 impl Readiness {

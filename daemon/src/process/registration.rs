@@ -1,7 +1,6 @@
-//! What the cluster knows of a running node: where it listens, and which targets it has.
+//! Registers a running node's endpoints and targets with the cluster.
 //!
-//! A new target that is not open is left out: once it were known, its folder would be taken for a lost one. It is told of when it is. A node none of
-//! whose disks is open yet keeps quiet, since who registers is called up.
+//! A new target is registered only once it is open: otherwise its empty directory would be mistaken for a lost disk. A node does not register while none of its disks is open, because registering marks it as up.
 
 use super::targets::ConfiguredTarget;
 use super::waiting::retry_until_response;
@@ -17,7 +16,7 @@ use tenfour_rdma::{Advertised, Endpoint, reachable_addresses};
 use tenfour_types::level::HOST_NAMES;
 use tenfour_types::{Epoch, Level, NodeId, TargetId};
 
-/// What was told last.
+/// The node's most recent registration.
 #[derive(Default)]
 pub(super) struct Registration {
     targets: BTreeSet<TargetId>,
@@ -25,12 +24,12 @@ pub(super) struct Registration {
 }
 
 impl Registration {
-    /// Whether a map is one in which the node is registered as it is.
+    /// Whether `map` includes this registration.
     pub(super) fn is_current_in(&self, map: &ClusterMap) -> bool {
         self.epoch.is_some_and(|epoch| map.epoch >= epoch)
     }
 
-    /// Tells the cluster of the node when it does not know all of it.
+    /// Registers the node if it is not registered yet, or has opened a new target.
     pub(super) async fn renew(
         &mut self,
         metadata: &Metadata,
@@ -65,8 +64,7 @@ impl Registration {
     }
 }
 
-/// How others are told of the node's endpoints: a host's name as it is, so that they find the node where it has moved. Processes of earlier levels
-/// know numbers only.
+/// Returns the endpoints to advertise. Host names are kept, so that peers find the node after it moves; earlier levels support only IP addresses.
 async fn advertised(endpoints: &[Endpoint], level: Level) -> Result<Vec<String>> {
     let mut advertised = Vec::new();
     for endpoint in endpoints {
@@ -77,7 +75,7 @@ async fn advertised(endpoints: &[Endpoint], level: Level) -> Result<Vec<String>>
     Ok(advertised)
 }
 
-/// The addresses at which other machines reach an endpoint; an error where this one knows its own name for a loopback address alone.
+/// Resolves an endpoint to the addresses at which other machines can reach it. Fails if this machine resolves its own name only to a loopback address.
 async fn numeric_endpoints(endpoint: &Endpoint) -> Result<Vec<Endpoint>> {
     let resolved = endpoint.resolved().await?;
     let (Endpoint::TcpHost(name) | Endpoint::VerbsHost(name)) = endpoint else { return Ok(resolved) };

@@ -1,4 +1,4 @@
-//! Nodes that were removed from the cluster: their processes end, and need not be started again.
+//! Detects that a node was removed from the cluster, so that its process exits for good.
 
 use anyhow::Result;
 use std::fmt;
@@ -6,7 +6,7 @@ use tenfour_metadata_client::api::{ClusterQuery, ClusterResponse};
 use tenfour_metadata_client::{Metadata, MetadataError};
 use tenfour_types::NodeId;
 
-/// The node was removed: there is nothing wrong, and nothing to start again.
+/// The node was removed from the cluster. This is not a failure, and the process should not be restarted.
 #[derive(Clone, Copy, Debug)]
 pub struct NodeRemoved(pub NodeId);
 
@@ -26,7 +26,7 @@ impl fmt::Display for NodeRemoved {
 pub async fn was_removed(metadata: &Metadata, node: NodeId) -> Result<bool> {
     match metadata.cluster_query(ClusterQuery::WasRemoved { node }).await {
         Ok(response) => Ok(response == ClusterResponse::WasRemoved(true)),
-        // While the cluster is being upgraded nobody can say, and a node that is started again learns it by itself.
+        // The query is unsupported until an upgrade completes. A removed node finds out by itself when it restarts.
         Err(MetadataError::Level { .. }) => Ok(false),
         Err(error) => Err(error.into()),
     }

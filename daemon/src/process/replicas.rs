@@ -1,4 +1,4 @@
-//! Metadata replicas that move: each process notes where they are, and one that its file puts in the place of another sees to that itself.
+//! Tracks changes of the metadata replicas. Every process saves their current addresses, and a replica configured with `replaces` performs the replacement itself.
 
 use crate::config::{ClusterSection, save_replicas};
 use crate::connect::connect;
@@ -12,10 +12,10 @@ use tenfour_types::{HostPort, LogLimiter, Scaled};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-/// A change of the replicas that failed is tried again after this.
+/// Delay before retrying a failed replica replacement.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Notes where the replicas are, now and after each change that a handle hears of.
+/// Saves the replicas' addresses now, and after each change that the metadata client reports.
 pub(super) async fn record_addresses(
     config: PathBuf,
     cluster: String,
@@ -30,7 +30,7 @@ pub(super) async fn record_addresses(
     }
 }
 
-/// The same for a replica, which knows by itself.
+/// Saves the replicas' addresses from a replica's own view of the membership.
 pub(super) async fn record_addresses_from_server(
     server: &MetadataServer,
     config: &Path,
@@ -56,7 +56,7 @@ async fn write(config: &Path, cluster: &str, replicas: Vec<HostPort>) {
     }
 }
 
-/// Has the replica at `address`, which is this process, vote in the place of `old`. Where `old` does not vote any more, nothing is done.
+/// Makes this process's replica, at `address`, a voter in place of `old`. Does nothing if `old` has already left.
 pub(super) async fn replace_with_retries(cluster: ClusterSection, address: HostPort, old: u64) {
     let mut log_limiter = LogLimiter::default();
     while let Err(error) = replace(&cluster, &address, old).await {
@@ -71,11 +71,11 @@ pub(super) async fn replace_with_retries(cluster: ClusterSection, address: HostP
 async fn replace(cluster: &ClusterSection, address: &HostPort, old: u64) -> Result<()> {
     let metadata = connect(cluster).await?;
     let status = metadata.status().await?;
-    // Only who leads a group knows who votes in it now.
+    // Only a group's leader knows its current voters.
     if let Some(group) = status.groups().find(|group| status.leader(group.group).is_none()) {
         bail!("metadata group {} has no leader", group.group);
     }
-    // Where groups move, a replica may be there for these alone.
+    // If groups can move, `old` may be a learner that only hosts moved groups.
     let has_locations = metadata.locations().await?.is_some();
     let has_old =
         |group: &GroupStatus| group.voters.contains(&old) || (has_locations && group.learners.contains(&old));

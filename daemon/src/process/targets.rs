@@ -1,8 +1,6 @@
-//! Which target each configured folder is.
+//! Determines which target each configured directory holds.
 //!
-//! The metadata service, not the disk, says whether a target is new: an empty folder is never taken for one that it knows. With
-//! `replace_lost` such a folder becomes another target, in the place of the one that was lost with it: metadata gives its id, and
-//! the folder says which it is from then on. The same becomes of a folder whose superblock is damaged; what is left in it is kept beside it.
+//! The metadata service, not the disk, decides whether a target is new: an empty directory is never used as a target that the service already knows. With `replace_lost`, such a directory becomes a new target that replaces the lost one; the service assigns its id, which the directory then records. The same applies if the superblock is damaged, in which case the remaining files are moved aside.
 
 use crate::config::{NodeFile, TargetSection};
 use crate::files::size_bytes;
@@ -21,18 +19,16 @@ use tenfour_placement::ClusterMap;
 use tenfour_report::units::ByteSize;
 use tenfour_types::{NodeId, TargetId};
 
-/// A configured folder, and the target that it is, or is to become.
+/// A configured directory, and the target that it holds or will hold.
 pub struct ConfiguredTarget<'a> {
-    /// As configured.
     pub section: &'a TargetSection,
-    /// The target.
     pub id: TargetId,
-    /// The folder is a mount point, and what was left in it at the start is in the way of another target.
+    /// The directory is a mount point whose leftover files could not be moved aside at startup, which blocks a replacement target.
     pub(super) is_blocked: bool,
 }
 
 impl ConfiguredTarget<'_> {
-    /// As the node is started with it. An id that metadata does not know was never in use.
+    /// Returns the target's configuration for starting the node. It is created only if the map does not know its id, which was then never in use.
     pub fn config(&self, map: &ClusterMap) -> TargetConfig {
         TargetConfig {
             id: self.id,
@@ -42,12 +38,12 @@ impl ConfiguredTarget<'_> {
         }
     }
 
-    /// Its share of the data: its capacity in GiB.
+    /// Placement weight: the capacity in GiB.
     pub fn weight(&self) -> u32 {
         (self.section.capacity.0 >> 30).clamp(1, u64::from(u32::MAX)) as u32
     }
 
-    /// Whether its folder was lost and is to hold another target: a new start makes that one.
+    /// Whether the directory's contents were lost, and a restart would create a replacement target in it.
     pub fn needs_replacement(&self) -> bool {
         let dir = &self.section.folder;
         let is_obstructed = || self.is_blocked && has_leftovers(dir).unwrap_or(true);
@@ -58,8 +54,7 @@ impl ConfiguredTarget<'_> {
     }
 }
 
-/// Finds out which target each folder is; asks metadata for the ids of those that take a lost one's place. New ones whose disks seem not to be
-/// mounted are left out.
+/// Resolves each configured directory to a target, requesting ids for replacement targets from the metadata service. Skips new targets whose disks appear not to be mounted.
 pub async fn configured_targets<'a>(
     file: &'a NodeFile,
     map: &ClusterMap,
@@ -94,11 +89,10 @@ fn check_new(section: &TargetSection) -> Result<()> {
     if section.replace_lost { Ok(()) } else { check_capacity(&section.folder, section.capacity) }
 }
 
-/// Refuses a capacity that the folder's file system cannot have: a disk that is not mounted leaves its folder on the system's. One that holds
-/// a target is there.
+/// Rejects a capacity that exceeds the size of the directory's file system, which suggests that the disk is not mounted and the directory is on the system disk. A directory that already holds a target is accepted.
 pub fn check_capacity(dir: &Path, capacity: ByteSize) -> Result<()> {
     let Some(size) = dir.ancestors().find_map(|above| size_bytes(above).ok()) else { return Ok(()) };
-    // A capacity may be that of the bare disk, of which the file system takes a little. Some file systems do not tell their size.
+    // Allow for file system overhead, as the capacity may be that of the raw disk. Some file systems report no size.
     if size > 0 && capacity.0 / 8 * 7 > size && !dir.join(SUPERBLOCK).exists() {
         bail!(
             "capacity = {capacity}, but the file system of {} has only {}: mount its disk, or lower the capacity, and restart the node",
@@ -127,7 +121,7 @@ async fn resolve<'a>(
         }
         // An unmounted disk is waited for, not replaced.
         Ok(None) if map.targets.contains_key(&configured) && require_mounted(&section.folder).is_ok() => {}
-        // What is wrong with it is said when it is opened.
+        // Any problem is reported when the target is opened.
         _ => return Ok(target(configured)),
     }
     let command = ClusterCommand::ReplaceTarget { node, target: configured };
@@ -153,7 +147,7 @@ async fn resolve<'a>(
     }
 }
 
-/// Whether more of a target is left in the folder than the superblock that a new one begins with. What a file system puts there is none of it.
+/// Whether the directory holds files of an old target. Ignores the superblock, which a new target writes first, and `lost+found`.
 fn has_leftovers(dir: &Path) -> io::Result<bool> {
     let names = match fs::read_dir(dir) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(false),
@@ -162,8 +156,7 @@ fn has_leftovers(dir: &Path) -> io::Result<bool> {
     Ok(names.iter().any(|name| name != SUPERBLOCK && name != "lost+found"))
 }
 
-/// Moves the folder of a lost target to `FOLDER.lost`, if something is left in it; when that is taken, to `FOLDER.lost-2` and so on: what was
-/// left an earlier time may be the only copy of something.
+/// Renames a lost target's directory to `DIR.lost` if it holds any leftovers, or to `DIR.lost-2` and so on if that exists. Earlier leftovers are never overwritten, since they may be the only copy of some data.
 fn move_aside(dir: &Path) -> io::Result<()> {
     if !has_leftovers(dir)? {
         return Ok(());

@@ -1,6 +1,6 @@
-//! Targets of a node that its file no longer names: their disks were lost, and what took their place has an id of its own.
+//! Tracks targets that the cluster assigns to a node but its configuration no longer lists, typically lost disks whose replacements have new ids.
 //!
-//! They are given up as late as disks that do not come: the file may be wrong, and a target that was called lost is never trusted again.
+//! They are reported lost only after the same timeout as missing disks: the configuration may be wrong, and a lost target is never trusted again.
 
 use super::targets::ConfiguredTarget;
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,8 +11,7 @@ use tenfour_placement::{ClusterMap, Target, TargetState};
 use tenfour_types::shard_service::TargetStatus;
 use tenfour_types::{NodeId, Scaled, TargetId};
 
-/// Targets that the file does configure: it names them, or their folder. A folder in which one target took the
-/// place of another says only itself which it holds: while one of these cannot be read, it may be any.
+/// Returns the targets that the configuration covers, by id or by directory. Only the directory records which replacement target it holds, so while a `replace_lost` directory is unreadable, all targets are included.
 pub fn configured_ids(targets: &[ConfiguredTarget<'_>], node: &Node, map: &ClusterMap) -> BTreeSet<TargetId> {
     let lost = node.poisoned().borrow().clone();
     let is_unread = |target: &ConfiguredTarget<'_>| {
@@ -22,7 +21,7 @@ pub fn configured_ids(targets: &[ConfiguredTarget<'_>], node: &Node, map: &Clust
     targets.iter().map(|target| target.id).chain(node.misplaced()).chain(any).collect()
 }
 
-/// Since when this process misses each of them.
+/// Records when each unconfigured target was first noticed.
 pub struct UnconfiguredTargets {
     node: NodeId,
     missing_since: BTreeMap<TargetId, Instant>,
@@ -30,12 +29,12 @@ pub struct UnconfiguredTargets {
 }
 
 impl UnconfiguredTargets {
-    /// None yet; they are lost after so long.
+    /// Creates a tracker that reports targets as lost after `timeout`.
     pub fn new(node: NodeId, timeout: Duration) -> Self {
         Self { node, missing_since: BTreeMap::new(), timeout }
     }
 
-    /// Those that are lost by now, of a map in which the node is registered as it is.
+    /// Returns the unconfigured targets whose timeout has expired. `map` must include the node's current registration.
     pub fn lost(&mut self, map: &ClusterMap, configured: &BTreeSet<TargetId>) -> Vec<TargetId> {
         let Self { node, missing_since, timeout } = self;
         missing_since.retain(|id, _| !configured.contains(id));
@@ -56,7 +55,7 @@ impl UnconfiguredTargets {
         map.targets.iter().filter(is_unconfigured).map(|(id, _)| *id).filter(|id| is_lost(id)).collect()
     }
 
-    /// What is said of those.
+    /// Returns the unconfigured targets as offline disks, for the heartbeat.
     pub fn offline_disks(&self) -> impl Iterator<Item = OfflineDisk> {
         let reason = "not listed in the node's configuration";
         self.missing_since.keys().map(move |id| OfflineDisk {
@@ -66,7 +65,7 @@ impl UnconfiguredTargets {
         })
     }
 
-    /// How the cluster is told of those that are missed, lost or not yet.
+    /// Returns an unhealthy status for each unconfigured target, whether or not it is lost yet.
     pub fn statuses(&self) -> impl Iterator<Item = TargetStatus> {
         let missing_status = |target: &TargetId| TargetStatus {
             target: *target,

@@ -1,4 +1,4 @@
-//! Waiting for the metadata service: a process that starts before it, or before the names of its hosts are known, has nothing wrong with it.
+//! Retries requests to the metadata service. A process may legitimately start before the service is up, or before its host names resolve.
 
 use crate::connect::NotBootstrapped;
 use anyhow::Result;
@@ -9,12 +9,12 @@ use tenfour_types::backoff::Backoff;
 use tenfour_types::{LogLimiter, Scaled};
 use tokio::time::{Instant, sleep};
 
-/// The first and the longest pause before the next attempt to connect. All processes of a cluster may be waiting.
+/// Initial and maximum backoff between connection attempts. All processes of a cluster may be waiting at once.
 const CONNECT_BACKOFF: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(2));
-/// The same before metadata that gave no answer is asked again.
+/// Initial and maximum backoff between retries of a metadata request.
 const REQUEST_BACKOFF: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(4));
 
-/// Connects, and tries again while the error may pass by itself.
+/// Connects, retrying on transient errors.
 pub async fn connect_when_ready(connect: impl AsyncFn() -> Result<Metadata>) -> Result<Metadata> {
     let (mut log_limiter, mut backoff) =
         (LogLimiter::default(), Backoff::new(CONNECT_BACKOFF.0, CONNECT_BACKOFF.1));
@@ -32,7 +32,7 @@ pub async fn connect_when_ready(connect: impl AsyncFn() -> Result<Metadata>) -> 
     }
 }
 
-/// Asks until metadata answers: it may be silent just now, which is no reason not to serve the disks that are open.
+/// Retries a request until the metadata service responds. A temporary outage must not stop the node from serving its open disks.
 pub(super) async fn retry_until_response<T, A: Future<Output = Result<T, MetadataError>>>(
     request: impl Fn() -> A,
 ) -> Result<T, MetadataError> {

@@ -1,7 +1,6 @@
-//! A node without metadata: while it waits for some, it gives what its disks hold of it to who restores it, and serves nobody else.
+//! Backup-only mode: while a node waits for the metadata service, it serves the metadata backups on its disks for a restore, and nothing else.
 //!
-//! All metadata may be lost, and then the backups on the nodes' disks are what is left of it. A node that was started before the loss goes on to
-//! serve, and needs none of this.
+//! If all metadata is lost, those backups are the only remaining copy. A node that started before the loss keeps serving normally, and does not need this mode.
 
 use crate::config::{NodeFile, TargetSection};
 use anyhow::{Context, Result};
@@ -14,10 +13,10 @@ use tenfour_rdma::ListenEndpoint;
 use tenfour_types::{LogLimiter, NodeId, Scaled};
 use tokio::time::{Instant, sleep};
 
-/// Replicas that start together with the node answer sooner. A start that failed is repeated after as long.
+/// Delay before entering backup-only mode, and between failed attempts. Replicas that start together with the node respond sooner.
 const BACKUPS_ONLY_DELAY: Duration = Duration::from_secs(10);
 
-/// Waits for what `metadata` gives, and meanwhile gives the backups of it away.
+/// Waits for `metadata`, serving the metadata backups in the meantime.
 pub(super) async fn serve_backups_until<T>(
     file: &NodeFile,
     fabric: &[ListenEndpoint],
@@ -53,8 +52,7 @@ pub(super) async fn serve_backups_until<T>(
     }
 }
 
-/// Opens the disks that are there, each as what it says that it is: without metadata nobody knows better, and no shard is stored. `None` where there is
-/// none, as on a new host.
+/// Opens the disks that are present, trusting the id in each superblock; this is safe because no shard is stored. Returns `None` if there are none, as on a new host.
 async fn start(file: &NodeFile, fabric: &[ListenEndpoint]) -> Result<Option<Node>> {
     let (cluster, id) = (file.cluster.cluster_id()?, NodeId(file.id));
     let target = |section: &TargetSection| {

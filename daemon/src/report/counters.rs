@@ -1,4 +1,4 @@
-//! What gateways have counted since they started, as they show it at their sockets.
+//! Reads gateways' cumulative counters from their Unix sockets.
 
 use anyhow::Result;
 use serde::de::DeserializeOwned;
@@ -11,15 +11,15 @@ use tokio::io::AsyncReadExt;
 use tokio::net::UnixStream;
 use tokio::time::timeout;
 
-/// A gateway answers within this.
+/// Timeout for reading from a gateway's socket.
 const READ_TIMEOUT: Duration = Duration::from_secs(2);
-/// Longest answer that is read, bytes.
+/// Maximum response size.
 const RESPONSE_BYTES_MAX: u64 = 16 << 20;
 
 /// Counters by name.
 pub type Counters = BTreeMap<String, u64>;
 
-/// The sums over all gateways that answer at these sockets; `None` when none does.
+/// Returns the counters summed over all gateways that respond, or `None` if none does.
 pub async fn sums(sockets: &[PathBuf]) -> Option<Counters> {
     let mut sums: Option<Counters> = None;
     for (_, counters) in by_socket(sockets).await {
@@ -29,17 +29,17 @@ pub async fn sums(sockets: &[PathBuf]) -> Option<Counters> {
     sums
 }
 
-/// The counters of those gateways that answer at these sockets, under the sockets' names.
+/// Returns the counters of each gateway that responds, with its socket's name.
 pub async fn by_socket(sockets: &[PathBuf]) -> Vec<(String, Counters)> {
     read_all(sockets.to_vec()).await
 }
 
-/// What the same gateways have counted of their requests.
+/// Returns the request metrics of each gateway that responds.
 pub async fn request_metrics<T: DeserializeOwned>(sockets: &[PathBuf]) -> Vec<(String, T)> {
     read_all(sockets.iter().map(|path| metrics_socket(path)).collect()).await
 }
 
-/// Where a gateway tells of its requests: beside the socket for its counters.
+/// Returns the path of a gateway's request metrics socket, next to its counters socket.
 pub fn metrics_socket(counters: &Path) -> PathBuf {
     counters.with_extension("figures")
 }
@@ -67,23 +67,22 @@ async fn read<T: DeserializeOwned>(path: &Path) -> Result<T> {
     Ok(serde_json::from_slice(&timeout(READ_TIMEOUT.scaled(), reading).await??)?)
 }
 
-/// A stage's share of a difference between two readings.
+/// Time spent in one stage of the data path between two readings.
 #[derive(Clone, Copy, Debug)]
 pub struct StageUsage {
-    /// Its name.
     pub name: &'static str,
-    /// How often it ended.
+    /// Number of completed runs.
     pub times: u64,
-    /// Running, not waiting, seconds.
+    /// Time spent running, excluding waits.
     pub busy_seconds: f64,
-    /// From begin to end, seconds.
+    /// Wall-clock time.
     pub wall_seconds: f64,
 }
 
 /// The stages of the data path, as `tenfour_ops::counters` names them.
 const STAGES: [&str; 7] = ["receive", "encode", "fanout", "pack", "commit", "lookup", "gather"];
 
-/// What each stage has taken between two readings; stages that did nothing are left out.
+/// Returns the time spent in each stage between two readings, omitting stages that did not run.
 pub fn stages(before: &Counters, after: &Counters) -> Vec<StageUsage> {
     let increase = |name: String| {
         let of = |counters: &Counters| counters.get(&name).copied().unwrap_or(0);
@@ -98,7 +97,7 @@ pub fn stages(before: &Counters, after: &Counters) -> Vec<StageUsage> {
     STAGES.into_iter().map(stage).filter(|stage| stage.times > 0).collect()
 }
 
-/// Adds to `sums` what has been counted between two readings.
+/// Adds the increase between two readings to `sums`.
 pub fn add_delta(sums: &mut Counters, before: &Counters, after: &Counters) {
     for (name, value) in after {
         let increase = value.saturating_sub(before.get(name).copied().unwrap_or(0));
@@ -125,7 +124,7 @@ mod tests {
         assert!((encode.busy_seconds - 2.0).abs() < 1e-9 && (encode.wall_seconds - 3.0).abs() < 1e-9);
     }
 
-    /// The names here are those that the gateway gives.
+    /// `STAGES` must match the gateway's stage names.
     #[test]
     fn stage_names_match_the_gateway() {
         let counters = tenfour_ops::counters::Counters::default();

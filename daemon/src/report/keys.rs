@@ -1,4 +1,4 @@
-//! The keys that objects are encrypted by, and gateways that cannot use them.
+//! Reports on the cluster's encryption keys, and on gateways that cannot use them.
 
 use super::counters::Counters;
 use tenfour_kms::id_of;
@@ -7,7 +7,7 @@ use tenfour_kms::master::MasterKeys;
 use tenfour_metadata_client::api::{Bucket, Config};
 use tenfour_ops::encryption::bucket_default::Rule;
 
-/// The buckets whose objects are encrypted by this key unless a request says otherwise.
+/// Returns the buckets whose default encryption uses this key.
 pub fn buckets_of(config: &Config, id: &str) -> Vec<String> {
     let uses_key = |bucket: &&Bucket| {
         let rule = Rule::from_settings(&config.settings_of(bucket.id));
@@ -16,7 +16,7 @@ pub fn buckets_of(config: &Config, id: &str) -> Vec<String> {
     config.buckets.values().filter(uses_key).map(|bucket| bucket.name.to_string()).collect()
 }
 
-/// Lines of `tenfour status`: nothing where nothing is encrypted, and nobody could not.
+/// Returns the lines for `tenfour status`; none if there are no keys and no gateway has a master key problem.
 pub fn to_text(config: &Config, counters: Option<&Counters>) -> Vec<String> {
     let ring = Keyring::from_config(config);
     let (all, pending_deletion) = (ring.keys().count(), ring.keys().filter(is_pending_deletion).count());
@@ -44,7 +44,7 @@ pub fn to_text(config: &Config, counters: Option<&Counters>) -> Vec<String> {
     lines
 }
 
-/// What is said of the keys that a backup brought back: by which master key they are sealed, and whether it is at hand.
+/// Describes the keys restored from a backup: which master key wraps them, and whether it is available.
 pub fn describe_restored(config: &Config, available: Option<&MasterKeys>) -> Option<String> {
     let ring = Keyring::from_config(config);
     let count = ring.keys().count();

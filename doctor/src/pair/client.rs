@@ -1,4 +1,4 @@
-//! The end that asks, and what follows from the answers.
+//! Client side of `tenfour doctor --peer`: probes the path and turns the results into findings.
 
 use super::datagrams::{interface_to, mtu_of, probe_path_mtu};
 use super::server::now_micros;
@@ -20,14 +20,14 @@ use tokio::time::timeout;
 
 const TOPIC: &str = "path";
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// A firewall that drops packets says nothing.
+/// A firewall that drops packets causes no error, only a timeout.
 const PORT_PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 const CLOCK_SAMPLES: usize = 21;
-/// Within one network an answer takes a small part of this.
+/// Far above the round-trip time of a local network.
 const LATENCY_WARNING: Duration = Duration::from_millis(5);
-/// From here on somebody notices: versions of objects, locks and lifecycle rules go by the clocks.
+/// Skew becomes noticeable from here: object versions, object locks and lifecycle rules depend on the clocks.
 const SKEW_WARNING: Duration = Duration::from_secs(1);
-/// Signatures that are older are refused.
+/// Request signatures older than this are rejected.
 const SKEW_MAX: Duration = Duration::from_mins(15);
 
 /// Measures the path to a host.
@@ -58,7 +58,7 @@ pub async fn check(root: &HostRoot, configured: &HostConfig, peer: &str) -> Resu
     Ok(findings)
 }
 
-/// An address with or without a port.
+/// Parses an address; the port is optional.
 fn parse_address(text: &str) -> Result<HostPort> {
     if let Ok(ip) = text.trim_matches(['[', ']']).parse::<IpAddr>() {
         return Ok(HostPort::Ip(SocketAddr::new(ip, PORT)));
@@ -79,7 +79,7 @@ async fn check_clocks(session: &mut DoctorSession, peer: IpAddr) -> Result<Vec<F
         samples.push((round_trip, peer_time.abs_diff(sent_at + round_trip.as_micros() as u64 / 2)));
     }
     samples.sort_unstable();
-    // The quickest answer tells the time best.
+    // The sample with the shortest round trip gives the most accurate skew.
     let (best, skew) = samples.first().copied().unwrap_or_default();
     let median = samples.get(CLOCK_SAMPLES / 2).map_or(best, |(round_trip, _)| *round_trip);
     let ms = |time: Duration| time.as_secs_f64() * 1e3;
@@ -94,7 +94,7 @@ async fn check_clocks(session: &mut DoctorSession, peer: IpAddr) -> Result<Vec<F
     Ok(vec![latency, skew_finding(Duration::from_micros(skew), best, peer)])
 }
 
-/// Between two clocks, known as well as the quickest answer was quick.
+/// Rates the clock skew. `best`, the shortest round trip, bounds the measurement error.
 fn skew_finding(skew: Duration, best: Duration, peer: IpAddr) -> Finding {
     let text = format!("the clocks differ by {:.1} ms", skew.as_secs_f64() * 1e3);
     let with_fix = |finding: Finding| {
@@ -126,7 +126,7 @@ async fn check_mtu(
     Ok(mtu_findings(&interface.unwrap_or_default(), peer.ip(), (local_mtu, peer_mtu), largest, needs_rdma))
 }
 
-/// What follows from the MTU of both ends, and the largest packet that went there and back.
+/// Rates the MTUs of both hosts and the largest packet that was echoed.
 fn mtu_findings(
     interface: &str,
     peer: IpAddr,
@@ -140,7 +140,7 @@ fn mtu_findings(
         let text = format!(
             "this host has an MTU of {local_mtu}, but {peer} has {peer_mtu}: larger packets are dropped"
         );
-        // The two ends of a TCP connection tell each other what they take.
+        // Only RDMA breaks: TCP negotiates its segment size.
         let finding = if needs_rdma && (path_max as u64) < MTU_MIN {
             Finding::fatal(TOPIC, text)
         } else {

@@ -1,4 +1,4 @@
-//! How large packets may be that arrive whole: datagrams that no router may cut are sent, and returned.
+//! Probes the path MTU by echoing UDP datagrams that may not be fragmented.
 
 use crate::root::HostRoot;
 use rustix::net::sockopt::{
@@ -12,20 +12,20 @@ use tenfour_types::Scaled;
 use tokio::net::UdpSocket;
 use tokio::time::{Instant, sleep, timeout_at};
 
-/// The largest packet of IP.
+/// Maximum size of an IP packet.
 const PACKET_BYTES_MAX: usize = 65_535;
-/// Every network carries this.
+/// A packet size that every network carries.
 pub const PACKET_BYTES_MIN: usize = 576;
-/// Of IP and UDP.
+/// Combined size of the IP and UDP headers.
 const HEADERS_V4: usize = 28;
 const HEADERS_V6: usize = 48;
-/// A datagram may be lost by chance.
+/// Attempts per size, since a datagram may be lost by chance.
 const ATTEMPTS: usize = 3;
 const ECHO_TIMEOUT: Duration = Duration::from_millis(200);
-/// After an error of the socket, which may come back at once.
+/// Delay after a socket error, to avoid spinning if it recurs.
 const ERROR_BACKOFF: Duration = Duration::from_millis(10);
 
-/// A socket whose packets are sent whole or not at all, whatever is known of the path (`IP_PMTUDISC_PROBE` of ip(7)).
+/// Binds a socket that never fragments, and ignores the cached path MTU (`IP_PMTUDISC_PROBE` in ip(7)).
 pub async fn bind_no_fragment(address: SocketAddr) -> io::Result<UdpSocket> {
     let socket = UdpSocket::bind(address).await?;
     match address {
@@ -35,14 +35,14 @@ pub async fn bind_no_fragment(address: SocketAddr) -> io::Result<UdpSocket> {
     Ok(socket)
 }
 
-/// Returns what begins with the token and comes from this host, for ever. Without a socket it only waits.
+/// Echoes datagrams from `peer` that start with `token`, forever. Without a socket, stays pending.
 pub async fn echo_datagrams(socket: Option<&UdpSocket>, token: [u8; 16], peer: IpAddr) -> Infallible {
     let Some(socket) = socket else { return std::future::pending().await };
     let mut datagram = vec![0; PACKET_BYTES_MAX];
     loop {
         match socket.recv_from(&mut datagram).await {
             Ok((bytes, from)) if from.ip().to_canonical() == peer && datagram.starts_with(&token) => {
-                // What is too large for this end is not returned, which tells enough.
+                // If the datagram is too large for this host, the missing echo is the correct result.
                 let _ = socket.send_to(datagram.get(..bytes).unwrap_or_default(), from).await;
             }
             Ok(_) => {}
@@ -51,7 +51,7 @@ pub async fn echo_datagrams(socket: Option<&UdpSocket>, token: [u8; 16], peer: I
     }
 }
 
-/// The largest packet that goes there and comes back, up to `most` bytes; `None` if not even a small one does.
+/// Returns the size of the largest packet that is echoed, up to `max_bytes`; `None` if even a small one is not.
 pub async fn probe_path_mtu(
     from: IpAddr,
     to: SocketAddr,
@@ -86,7 +86,7 @@ async fn is_echoed(socket: &UdpSocket, token: [u8; 16], bytes: usize) -> bool {
             return false;
         }
         let end = Instant::now() + ECHO_TIMEOUT.scaled();
-        // Late answers to earlier ones have other lengths.
+        // Late echoes of earlier probes are recognised by their length.
         while let Ok(received) = timeout_at(end, socket.recv(&mut response)).await {
             match received {
                 Ok(received) if received == datagram.len() => return true,
@@ -98,7 +98,7 @@ async fn is_echoed(socket: &UdpSocket, token: [u8; 16], bytes: usize) -> bool {
     false
 }
 
-/// The interface that packets to a host leave by, of `/proc/net/route`.
+/// Returns the outgoing interface for `peer`, according to `/proc/net/route`.
 pub fn interface_to(root: &HostRoot, local: IpAddr, peer: IpAddr) -> Option<String> {
     if local == peer || peer.is_loopback() {
         return Some("lo".to_owned());
@@ -116,7 +116,6 @@ pub fn interface_to(root: &HostRoot, local: IpAddr, peer: IpAddr) -> Option<Stri
     routes.max_by_key(|(mask, _)| *mask).map(|(_, interface)| interface)
 }
 
-/// The size of packets that an interface sends.
 pub fn mtu_of(root: &HostRoot, interface: Option<&str>) -> Option<usize> {
     root.number(format!("sys/class/net/{}/mtu", interface?))?.try_into().ok()
 }
@@ -126,7 +125,7 @@ mod tests {
     use super::*;
     use crate::root::fake_host;
 
-    /// A network that loses what is larger than 1,500 bytes, as one does whose switches have a smaller MTU than its hosts.
+    /// Simulates a network that drops packets above 1,500 bytes, as when switches have a smaller MTU than hosts.
     #[tokio::test]
     async fn the_largest_packet_is_found() {
         let lossy = UdpSocket::bind("127.0.0.1:0").await.unwrap();

@@ -1,4 +1,4 @@
-//! The path between two hosts: packet sizes, latency, clocks and ports, measured with `tenfour doctor --serve` at the other end.
+//! Checks the network path between two hosts (MTU, latency, clock skew and ports), against `tenfour doctor --serve` on the peer.
 
 mod client;
 mod datagrams;
@@ -12,13 +12,13 @@ use super::roles::HostConfig;
 use anyhow::{Context, Result};
 use tenfour_rdma::ClusterKey;
 
-/// Where it is served, if nothing else is said: TCP and UDP.
+/// Default address of `--serve`, for both TCP and UDP.
 pub const DEFAULT_LISTEN: &str = "0.0.0.0:9301";
 const PORT: u16 = 9301;
-/// Where RoCE v2 sends its packets.
+/// UDP destination port of RoCE v2.
 const ROCE_PORT: u16 = 4791;
 
-/// Only members of the cluster are answered.
+/// Returns the cluster key, with which both hosts authenticate.
 fn key_of(configured: &HostConfig) -> Result<ClusterKey> {
     let cluster = configured.cluster.as_ref();
     let cluster = cluster.context(
@@ -55,7 +55,7 @@ mod tests {
         let root = Arc::new(HostRoot::new("/"));
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         let peer = listener.local_addr()?.to_string();
-        // One port that something listens at, and one that is free.
+        // One port in use, and one free.
         let occupied = TcpListener::bind("127.0.0.1:0").await?;
         let free = TcpListener::bind("127.0.0.1:0").await?.local_addr()?.port();
         let theirs = configured(7, &dir, &[occupied.local_addr()?.port(), free]);
@@ -70,7 +70,7 @@ mod tests {
     #[tokio::test]
     async fn a_path_is_measured() {
         let findings = run_checks(7).await.unwrap();
-        // How quickly depends on what else this machine does.
+        // The severity depends on this machine's load, so it is not checked.
         assert_eq!(find_by_prefix(&findings, "round trip to 127.0.0.1").about, "path");
         assert_eq!(find_by_prefix(&findings, "the clocks differ by").verdict, Severity::Well);
         assert_eq!(find_by_prefix(&findings, "packets of ").verdict, Severity::Well);

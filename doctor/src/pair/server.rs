@@ -1,4 +1,4 @@
-//! The end that is asked: it returns datagrams, tells the time, and listens where its processes are to, so that a firewall is noticed before they run.
+//! Server side (`tenfour doctor --serve`): echoes datagrams, reports its time, and listens on the configured processes' ports, so that a firewall is detected before they run.
 
 use super::datagrams::{bind_no_fragment, echo_datagrams, interface_to, mtu_of};
 use super::session::{DoctorSession, PeerInfo, Side, TestPort, TimeRequest};
@@ -17,12 +17,11 @@ use tenfour_types::{HostPort, Scaled};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{sleep, timeout};
 
-/// One host is answered at a time, and not for longer.
+/// Limits a session, since only one peer is served at a time.
 const SESSION_TIMEOUT: Duration = Duration::from_secs(60);
-/// After a failure to accept a connection.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
-/// Answers other hosts until it is asked to end.
+/// Serves other hosts until a shutdown signal arrives.
 pub async fn serve(root: &HostRoot, configured: &HostConfig, at: SocketAddr) -> Result<()> {
     let key = key_of(configured)?;
     let listener = TcpListener::bind(at).await.with_context(|| format!("failed to listen on {at}"))?;
@@ -35,7 +34,7 @@ pub async fn serve(root: &HostRoot, configured: &HostConfig, at: SocketAddr) -> 
     }
 }
 
-/// One after the other.
+/// Serves peers one at a time.
 pub(super) async fn accept_loop(
     root: &HostRoot,
     configured: &HostConfig,
@@ -67,7 +66,7 @@ async fn serve_peer(
     let mut session = DoctorSession::handshake(stream, key, Side::Server).await?;
     let echo = bind_no_fragment(SocketAddr::new(ip, local.port())).await;
     let echo = echo.with_context(|| format!("failed to bind UDP port {}", local.port()))?;
-    // A device takes these packets from the network by itself.
+    // An RDMA device would consume these packets itself.
     let roce = match devices::ports(root).is_empty() {
         true => bind_no_fragment(SocketAddr::new(ip, ROCE_PORT)).await.ok(),
         false => None,
@@ -88,7 +87,7 @@ async fn serve_peer(
     }
 }
 
-/// Where the processes of this host listen, and listeners at those places where none does yet.
+/// Returns the TCP addresses of this host's processes, and listeners on those that are not in use yet.
 async fn open_test_ports(configured: &HostConfig, ip: IpAddr) -> (Vec<TestPort>, Vec<TcpListener>) {
     let (mut test_ports, mut listeners) = (Vec::new(), Vec::new());
     for role in &configured.roles {
@@ -100,7 +99,7 @@ async fn open_test_ports(configured: &HostConfig, ip: IpAddr) -> (Vec<TestPort>,
             match TcpListener::bind(at).await {
                 Ok(listener) => listeners.push(listener),
                 Err(error) if error.kind() == ErrorKind::AddrInUse => {}
-                // `tenfour doctor` says here what is wrong with it.
+                // A local `tenfour doctor` run reports this error.
                 Err(_) => continue,
             }
             test_ports.push(TestPort { role: role.name.to_owned(), address: at });
@@ -109,7 +108,7 @@ async fn open_test_ports(configured: &HostConfig, ip: IpAddr) -> (Vec<TestPort>,
     (test_ports, listeners)
 }
 
-/// What the clock shows, microseconds since 1970.
+/// Wall-clock time in microseconds since the Unix epoch.
 pub(super) fn now_micros() -> u64 {
     SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).map_or(0, |now| now.as_micros() as u64)
 }

@@ -1,4 +1,4 @@
-//! What two doctors say to each other: lines of JSON, encrypted, after both have proved the cluster's key.
+//! The protocol between two `tenfour doctor` processes: encrypted JSON lines, after mutual authentication with the cluster key.
 
 use anyhow::{Context, Result, bail};
 use serde::de::DeserializeOwned;
@@ -13,49 +13,46 @@ use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-/// Says who speaks: other processes of a cluster know the same key.
+/// Identifies the protocol, since other processes of the cluster use the same key.
 const HELLO: &[u8] = b"doctor 1";
-/// As with all connections of a cluster.
+/// The same as for all cluster connections.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// More than any of these lines has.
+/// Larger than any valid message.
 const LINE_BYTES_MAX: usize = 256 << 10;
 
-/// What the host that is asked says first.
+/// The server's first message.
 #[derive(Clone, Serialize, Deserialize, Debug)]
 pub struct PeerInfo {
-    /// Datagrams that begin with it are returned.
+    /// The server echoes datagrams that start with this token.
     pub token: [u8; 16],
-    /// The size of packets that its interface sends.
+    /// MTU of the server's interface.
     pub mtu: Option<usize>,
-    /// Whether datagrams to RoCE's port are returned too: where there is no device that takes them.
+    /// Whether datagrams to the RoCE port are echoed too, which requires that no RDMA device consumes them.
     pub returns_roce: bool,
-    /// Where its processes listen, or are to: somebody does as long as this talk lasts.
+    /// Addresses of the server's configured processes. Each has a listener for the duration of the session.
     pub offers: Vec<TestPort>,
 }
 
-/// One of these places.
+/// A TCP address whose reachability the client tests.
 #[derive(Clone, Serialize, Deserialize, Debug)]
 pub struct TestPort {
-    /// Whose it is.
+    /// The process that is configured to listen there.
     pub role: String,
-    /// The address.
     pub address: SocketAddr,
 }
 
-/// The question what time it is, answered by microseconds since 1970.
+/// Requests the server's time. The response is in microseconds since the Unix epoch.
 #[derive(Serialize, Deserialize, Debug)]
 pub struct TimeRequest;
 
-/// Who began it.
+/// This end's role in the handshake.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Side {
-    /// This end connected.
     Client,
-    /// The other did.
     Server,
 }
 
-/// A connection.
+/// An authenticated, encrypted connection.
 pub struct DoctorSession {
     stream: TcpStream,
     sealer: Sealer,
@@ -64,7 +61,7 @@ pub struct DoctorSession {
 }
 
 impl DoctorSession {
-    /// Proves the key, and has the other end prove it.
+    /// Authenticates both ends with the cluster key.
     pub async fn handshake(mut stream: TcpStream, key: &ClusterKey, side: Side) -> Result<Self> {
         stream.set_nodelay(true)?;
         let authenticated = async {
@@ -82,7 +79,6 @@ impl DoctorSession {
         Ok(Self { stream, sealer, opener, buffer: Vec::new() })
     }
 
-    /// Says something.
     pub async fn send(&mut self, message: &impl Serialize) -> Result<()> {
         let (mut line, mut sealed) = (serde_json::to_vec(message)?, Vec::new());
         line.push(b'\n');
@@ -90,7 +86,7 @@ impl DoctorSession {
         Ok(self.stream.write_all(&sealed).await?)
     }
 
-    /// What the other end says next; `None` when it has hung up.
+    /// Returns the next message, or `None` if the peer closed the connection.
     pub async fn receive<T: DeserializeOwned>(&mut self) -> Result<Option<T>> {
         let mut chunk = [0; 4096];
         loop {

@@ -1,4 +1,4 @@
-//! Who takes part besides: `reed-solomon-erasure` as its users call it, ISA-L, and the memory bus.
+//! Benchmark baselines: `reed-solomon-erasure` through its usual API, ISA-L, and memory bandwidth.
 
 use reed_solomon_erasure::galois_8::ReedSolomon;
 use tenfour_types::limits::CRC_BLOCK_BYTES;
@@ -11,13 +11,13 @@ use crate::field::PARITY_MATRIX;
 use crate::kernel::baselines::{IsaL, IsaLLoadError, Tables};
 use crate::plan::Plan;
 
-/// The name of the peer that all are compared with.
+/// Name of the baseline against which all candidates are verified.
 pub(super) const REFERENCE: &str = "reed-solomon-erasure";
 pub(super) const ISA_L: &str = "isa-l";
 pub(super) const ISA_L_AVX2: &str = "isa-l-avx2";
 pub(super) const BOUND: &str = "bound";
 
-/// All of them, the reference first. Of the bus there are several, all named [`BOUND`]: the best counts.
+/// Returns all baselines, the reference first. There are several memory bandwidth variants, all named [`BOUND`], of which the fastest counts.
 pub(super) fn baselines(options: &Options) -> Result<Vec<Box<dyn Candidate>>, BenchError> {
     let mut candidates: Vec<Box<dyn Candidate>> = vec![Box::new(reference()?)];
     if let Some(path) = &options.isa_l {
@@ -40,7 +40,7 @@ pub(super) fn baselines(options: &Options) -> Result<Vec<Box<dyn Candidate>>, Be
     Ok(candidates)
 }
 
-/// It looks at nothing but its own arithmetic: no copies are made for it.
+/// Calls the library in place, so that only its arithmetic is timed and no copies.
 struct Reference(ReedSolomon);
 
 fn reference() -> Result<Reference, BenchError> {
@@ -107,7 +107,7 @@ impl Candidate for IsaLCandidate {
         self.name
     }
 
-    /// It has no CRC-64/NVME in the version that Debian 12 has.
+    /// The version in Debian 12 has no CRC-64/NVME.
     fn supports(&self, operation: Operation) -> bool {
         operation != Operation::EncodeAndSum
     }
@@ -126,7 +126,7 @@ impl Candidate for IsaLCandidate {
     }
 }
 
-/// Ten reads and one or four writes. What it writes is no parity, so it writes where parity belongs, and the data stays.
+/// Memory traffic only: ten reads and one or four writes. Its output is not valid parity, so it writes to the parity shards and leaves the data intact.
 #[cfg(target_arch = "x86_64")]
 struct MemoryBus {
     traffic: crate::kernel::baselines::Traffic,

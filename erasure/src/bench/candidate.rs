@@ -1,4 +1,4 @@
-//! Who takes part with our own code: every codec, the plain matrix product of its kernel, and the checksum that was not chosen.
+//! Benchmark candidates built from our own code: every codec, the best kernel's plain matrix product, and a CRC-32C variant for comparison.
 
 use std::sync::Arc;
 
@@ -11,14 +11,13 @@ use crate::codec::{Codec, KernelCodec};
 use crate::kernel::{self, Kernel};
 use crate::plan::Plan;
 
-/// Somebody who computes the shards of an operation in place. What cannot be done is refused by [`supports`](Candidate::supports), so that
-/// nothing has to be decided while the clock runs.
+/// An implementation that computes an operation's output shards in place. Unsupported operations are excluded in advance by [`supports`](Candidate::supports), so that no checks are timed.
 pub(super) trait Candidate {
     fn name(&self) -> &str;
 
     fn supports(&self, operation: Operation) -> bool;
 
-    /// Whether its bytes can be compared. The memory bus has none.
+    /// Whether the output can be verified. The memory bandwidth baseline has no meaningful output.
     fn has_output(&self) -> bool {
         true
     }
@@ -26,7 +25,7 @@ pub(super) trait Candidate {
     fn run(&mut self, operation: Operation, shards: &mut Shards<'_>);
 }
 
-/// Those of this machine, fastest first.
+/// Returns the candidates that run on this machine, fastest first.
 pub(super) fn builtin_candidates() -> Vec<Box<dyn Candidate>> {
     let mut candidates: Vec<Box<dyn Candidate>> = Vec::new();
     for kernel in kernel::all() {
@@ -41,13 +40,13 @@ pub(super) fn builtin_candidates() -> Vec<Box<dyn Candidate>> {
     candidates
 }
 
-/// The data to read and the parity to write.
+/// Splits a stripe into data shards to read and parity shards to write.
 pub(super) fn split<'a>(shards: &'a mut Shards<'_>) -> ([&'a [u8]; DATA_SHARDS], [&'a mut [u8]; 4]) {
     let [d0, d1, d2, d3, d4, d5, d6, d7, d8, d9, p0, p1, p2, p3] = shards;
     ([d0, d1, d2, d3, d4, d5, d6, d7, d8, d9], [p0, p1, p2, p3])
 }
 
-/// The ten shards that a plan reads, and those to write.
+/// Splits a stripe into the ten shards that a plan reads and the shards to write.
 pub(super) fn sources_and_outputs<'a>(
     shards: &'a mut Shards<'_>,
     sources: &[usize; DATA_SHARDS],
@@ -65,7 +64,7 @@ pub(super) fn sources_and_outputs<'a>(
     (read, outputs)
 }
 
-/// How the shards of an operation follow from the others.
+/// Returns the plan that computes the operation's output shards from the others.
 pub(super) fn plan(operation: Operation) -> Plan {
     let written = operation.written();
     Plan::new(std::array::from_fn(|index| !written.contains(&index)), written)
@@ -82,7 +81,7 @@ impl BuiltinCodec {
         Self { name: format!("tenfour-{}", codec.name()), codec, sums: Default::default() }
     }
 
-    /// Sums are those of stripes, which have a greatest length: a longer shard is several.
+    /// Block checksums limit the shard size, so longer shards are encoded as several stripes.
     fn encode_and_sum(&mut self, shards: &mut Shards<'_>) -> bool {
         let (data, mut parity) = split(shards);
         (0..data[0].len()).step_by(SHARD_BYTES_MAX).all(|start| {
@@ -131,7 +130,7 @@ impl Candidate for BuiltinCodec {
     }
 }
 
-/// Four losses by forty multiplications instead of twenty-six.
+/// Reconstructs four shards with 40 multiplications instead of 26.
 struct MatrixProduct {
     name: String,
     kernel: Box<dyn Kernel>,

@@ -1,8 +1,8 @@
-//! The machine in words: what a reader needs to know to make anything of the figures.
+//! Describes the machine, as context for the benchmark results.
 
 use std::fs;
 
-/// Processor, caches, cores, what else it is doing, and whether memory can come in huge pages.
+/// Returns a one-line summary: CPU model, cores, caches, load average and huge page support.
 #[must_use]
 pub fn machine() -> String {
     let read = |path: &str| fs::read_to_string(path).unwrap_or_default();

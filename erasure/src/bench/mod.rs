@@ -1,10 +1,8 @@
-//! The encoders beside each other and beside the memory bus: what `tenfour bench encode` and `cargo bench -p tenfour-erasure` run.
+//! Benchmarks the encoders against each other and against memory bandwidth, for `tenfour bench encode` and `cargo bench -p tenfour-erasure`.
 //!
-//! All who take part run in one process on the same buffers and take turns in every round; a ratio is the median of the rounds'
-//! ratios. That is why ratios can be trusted on a busy machine, and absolute rates only on an idle one.
+//! All candidates run in one process on the same buffers, and take turns in every round. A ratio is the median of the per-round ratios, so ratios are reliable on a busy machine, but absolute rates only on an idle one.
 //!
-//! Not here: printing and files. Invariant: nobody is timed whose bytes were not compared with those of `reed-solomon-erasure`
-//! first.
+//! Printing and file output are left to the caller. Invariant: every candidate's output is verified against `reed-solomon-erasure` before it is timed.
 
 mod baselines;
 mod candidate;
@@ -24,13 +22,13 @@ pub use rounds::measure;
 /// What to measure, and for how long.
 #[derive(Debug, Clone)]
 pub struct Options {
-    /// Payloads of one shard, bytes: positive multiples of 64.
+    /// Shard payload sizes in bytes; each a positive multiple of 64.
     pub shard_bytes: Vec<usize>,
-    /// ISA-L's library, when there is one to compare with.
+    /// Path of the ISA-L library, to include it in the comparison.
     pub isa_l: Option<PathBuf>,
-    /// Rounds of which the median counts.
+    /// Number of rounds. The median is reported.
     pub rounds: usize,
-    /// How long each runs in each round, at least.
+    /// Minimum running time of each candidate in each round.
     pub slice: Duration,
 }
 
@@ -45,24 +43,24 @@ impl Default for Options {
     }
 }
 
-/// What is done to a stripe.
+/// An operation to benchmark.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Operation {
-    /// Parity from data.
+    /// Compute parity from data.
     Encode,
-    /// The same, and the CRCs of all blocks of all 14 shards.
+    /// Compute parity, and the block CRCs of all 14 shards.
     EncodeAndSum,
-    /// One data shard from the others.
+    /// Reconstruct one data shard.
     Reconstruct1,
-    /// Four data shards from the others.
+    /// Reconstruct four data shards.
     Reconstruct4,
 }
 
 impl Operation {
-    /// All of them, in the order in which they are reported.
+    /// All operations, in report order.
     pub const ALL: [Self; 4] = [Self::Encode, Self::EncodeAndSum, Self::Reconstruct1, Self::Reconstruct4];
 
-    /// As reports call it.
+    /// Returns the name used in reports.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -73,7 +71,7 @@ impl Operation {
         }
     }
 
-    /// The shards that are computed.
+    /// Returns the indices of the shards that the operation computes.
     const fn written(self) -> &'static [usize] {
         match self {
             Self::Encode | Self::EncodeAndSum => &[10, 11, 12, 13],
@@ -83,17 +81,17 @@ impl Operation {
     }
 }
 
-/// Where the stripe is when its turn comes.
+/// Whether a stripe is in cache when it is processed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Residency {
-    /// In the caches, as far as it fits: the same stripe again and again.
+    /// In cache, as far as it fits: the same stripe is processed repeatedly.
     Warm,
-    /// In memory: the next of more stripes than the last-level cache holds.
+    /// In main memory: the benchmark cycles through more stripes than the last-level cache holds.
     Cold,
 }
 
 impl Residency {
-    /// As reports call it.
+    /// Returns the name used in reports.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -103,29 +101,29 @@ impl Residency {
     }
 }
 
-/// Why nothing was measured.
+/// Error of a benchmark run.
 #[derive(Debug, thiserror::Error)]
 pub enum BenchError {
-    /// A length that no codec takes.
+    /// The shard size is not supported.
     #[error("invalid shard size {0}: must be a positive multiple of 64 bytes, at most 16 MiB")]
     ShardBytes(usize),
-    /// ISA-L was asked for and cannot be used.
+    /// ISA-L was requested but could not be loaded.
     #[error("{0}")]
     IsaL(String),
-    /// No memory to measure on.
+    /// The benchmark's memory could not be allocated.
     #[error("failed to allocate benchmark memory: {0}")]
     Memory(#[from] std::io::Error),
-    /// Somebody's bytes are wrong.
+    /// A candidate produced incorrect output.
     #[error("the output of {kernel} differs from reed-solomon-erasure ({operation} of {shard_bytes} bytes)")]
     OtherBytes {
-        /// Who.
+        /// Name of the candidate.
         kernel: String,
-        /// At what.
+        /// Name of the operation.
         operation: &'static str,
-        /// Payload of one shard.
+        /// Shard payload size.
         shard_bytes: usize,
     },
-    /// There is no reference on this machine.
+    /// The reference implementation cannot run on this machine.
     #[error("reed-solomon-erasure does not run on this processor, so there is no reference to compare with")]
     NoReference,
 }

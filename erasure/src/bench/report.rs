@@ -1,4 +1,4 @@
-//! What was measured, as rows and as tables for a terminal.
+//! Benchmark results, as rows and as text tables.
 
 use std::fmt;
 
@@ -6,35 +6,35 @@ use crate::bench::baselines::{BOUND, ISA_L, ISA_L_AVX2, REFERENCE};
 use crate::bench::samples::{Entry, Samples, median};
 use crate::bench::{Operation, Residency};
 
-/// Everything that was measured.
+/// All results of a benchmark run.
 #[derive(Debug, Clone)]
 pub struct Report {
-    /// Where.
+    /// Description of the machine.
     pub machine: String,
-    /// Ordered by operation, then by length and residency.
+    /// Results ordered by operation, then by shard size and residency.
     pub rows: Vec<Row>,
-    /// What the encoder is to reach, and what it reached.
+    /// Performance goals, and the ratios achieved.
     pub(super) goal_results: Vec<GoalResult>,
 }
 
-/// One kernel at one operation, one length of shards and one residency.
+/// The result for one kernel, operation, shard size and residency.
 #[derive(Debug, Clone)]
 pub struct Row {
-    /// Ours begin with `tenfour-`.
+    /// Name of the kernel. Ours start with `tenfour-`.
     pub kernel: String,
-    /// What was done.
+    /// The operation measured.
     pub operation: Operation,
-    /// Payload of one shard, bytes.
+    /// Shard payload size.
     pub shard_bytes: usize,
-    /// Where the stripe was.
+    /// Whether the stripe was in cache.
     pub residency: Residency,
-    /// Data bytes, ten times the shard's, over time; median of the rounds.
+    /// Median throughput in data bytes (ten times the shard size).
     pub gb_per_s: f64,
-    /// To the memory bus: the same reads and writes without arithmetic.
+    /// Ratio to memory bandwidth: the same reads and writes without arithmetic.
     pub to_bound: Option<f64>,
-    /// To `reed-solomon-erasure`, with `simd-accel`.
+    /// Ratio to `reed-solomon-erasure` with `simd-accel`.
     pub to_reference: Option<f64>,
-    /// To ISA-L, as it chooses for this processor.
+    /// Ratio to the kernel that ISA-L selects for this processor.
     pub to_isa_l: Option<f64>,
 }
 
@@ -55,7 +55,7 @@ impl Row {
     }
 }
 
-/// A ratio that the encoder is to reach on a processor that has the kernel.
+/// A performance goal, and the ratio measured for it. Goals apply only on processors that can run the kernel.
 #[derive(Debug, Clone)]
 pub(super) struct GoalResult {
     goal: &'static Goal,
@@ -90,7 +90,7 @@ static GOALS: [Goal; 7] = {
     ]
 };
 
-/// What these samples say about the aims.
+/// Evaluates the goals that apply to these samples.
 pub(super) fn evaluate_goals(samples: &Samples, shard_bytes: usize, residency: Residency) -> Vec<GoalResult> {
     let applicable =
         GOALS.iter().filter(|goal| (goal.shard_bytes, goal.residency) == (shard_bytes, residency));
@@ -122,7 +122,7 @@ impl fmt::Display for Report {
     }
 }
 
-/// The kernels of one operation, a column for each length and residency, and below them the ratios of the first.
+/// Writes the table for one operation: a row per kernel, a column per shard size and residency, and then the first kernel's ratios.
 fn table(out: &mut fmt::Formatter<'_>, operation: Operation, rows: &[&Row]) -> fmt::Result {
     let mut columns: Vec<(usize, Residency)> = Vec::new();
     let mut kernels: Vec<&str> = Vec::new();

@@ -1,4 +1,4 @@
-//! Everybody's turn in every round.
+//! Runs the benchmark in rounds, in which the candidates take turns.
 
 use std::time::Duration;
 
@@ -13,12 +13,12 @@ use crate::bench::samples::{Entry, Samples};
 use crate::bench::stripes::{Region, Shards};
 use crate::bench::{BenchError, Operation, Options, Residency};
 
-/// The largest shards that the region has room for.
+/// Largest shard size that fits in the memory region.
 const SHARD_BYTES_MAX: usize = 16 << 20;
-/// Data that is encoded between two looks at the clock, bytes: a look costs as much as twenty kilobytes.
+/// Bytes encoded between clock reads. One read costs as much as encoding 20 kB.
 const BYTES_PER_CLOCK_READ: usize = 4 << 20;
 
-/// Measures; says before each part which one it is.
+/// Runs the benchmark, calling `progress` with a description before each stage.
 pub fn measure(options: &Options, mut progress: impl FnMut(&str)) -> Result<Report, BenchError> {
     let is_invalid = |bytes: &&usize| **bytes == 0 || !bytes.is_multiple_of(64) || **bytes > SHARD_BYTES_MAX;
     if let Some(bytes) = options.shard_bytes.iter().find(is_invalid) {
@@ -47,7 +47,7 @@ pub fn measure(options: &Options, mut progress: impl FnMut(&str)) -> Result<Repo
     Ok(Report { machine: machine(), rows, goal_results })
 }
 
-/// Lets the reference encode all stripes, and holds everybody's bytes against the first one.
+/// Encodes all stripes with the reference, and verifies every candidate's output on the first stripe.
 fn compare(candidates: &mut [Box<dyn Candidate>], stripes: &mut [Shards<'_>]) -> Result<(), BenchError> {
     let reference = candidates.iter_mut().find(|candidate| candidate.name() == REFERENCE);
     let reference = reference.ok_or(BenchError::NoReference)?;
@@ -73,7 +73,7 @@ fn compare(candidates: &mut [Box<dyn Candidate>], stripes: &mut [Shards<'_>]) ->
     Ok(())
 }
 
-/// All operations of all contenders in every round; who begins moves on from round to round.
+/// Runs every operation of every candidate in each round, rotating the order from round to round.
 fn rounds(candidates: &mut [Box<dyn Candidate>], stripes: &mut [Shards<'_>], options: &Options) -> Samples {
     let mut turns = Vec::new();
     let mut entries = Vec::new();
@@ -103,7 +103,7 @@ fn rounds(candidates: &mut [Box<dyn Candidate>], stripes: &mut [Shards<'_>], opt
     Samples { entries: merge_bus_entries(entries) }
 }
 
-/// The bus is as fast as the fastest way to move as much over it, in each round.
+/// Merges the memory bandwidth variants, keeping the fastest of each round.
 fn merge_bus_entries(entries: Vec<Entry>) -> Vec<Entry> {
     let mut kept: Vec<Entry> = Vec::new();
     for entry in entries {
@@ -141,7 +141,7 @@ fn measure_rate(
     }
 }
 
-/// Time that this thread has run: what others get of the core does not count.
+/// Returns this thread's CPU time, which excludes time that other threads spend on the core.
 fn thread_cpu_time() -> Duration {
     let now = clock_gettime(ClockId::ThreadCPUTime);
     Duration::new(now.tv_sec.cast_unsigned(), now.tv_nsec.cast_unsigned() as u32)

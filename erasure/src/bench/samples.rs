@@ -1,21 +1,21 @@
-//! Rates that were measured in the same rounds, and their ratios.
+//! Throughput samples from the same rounds, and their ratios.
 
 use crate::bench::Operation;
 
-/// The rates of one contender at one operation, GB/s of data, a round each.
+/// Throughput of one candidate at one operation, in GB/s of data, one value per round.
 pub(super) struct Entry {
     pub(super) kernel: String,
     pub(super) operation: Operation,
     pub(super) rates: Vec<f64>,
 }
 
-/// What one length of shards and one residency gave.
+/// All samples for one shard size and residency.
 pub(super) struct Samples {
     pub(super) entries: Vec<Entry>,
 }
 
 impl Samples {
-    /// The median of the rounds' ratios, when both took part.
+    /// Returns the median of the per-round ratios, if both were measured.
     pub(super) fn ratio(&self, subject: (&str, Operation), baseline: (&str, Operation)) -> Option<f64> {
         let rates = |(kernel, operation): (&str, Operation)| {
             let mut entries = self.entries.iter();
@@ -28,7 +28,6 @@ impl Samples {
     }
 }
 
-/// The middle one.
 pub(super) fn median(mut values: Vec<f64>) -> f64 {
     values.sort_unstable_by(f64::total_cmp);
     values.get(values.len() / 2).copied().unwrap_or(f64::NAN)

@@ -1,4 +1,4 @@
-//! Stripes to measure on: one contiguous region of huge pages, shards staggered as a gateway staggers them.
+//! Benchmark stripes, in one contiguous region of huge pages, with shards staggered as in the gateway.
 
 use std::io;
 
@@ -6,18 +6,17 @@ use tenfour_types::limits::{DATA_SHARDS, RECORD_ALIGN_BYTES, TOTAL_SHARDS};
 
 use crate::kernel::baselines::Pages;
 
-/// More than the last-level cache of any part of a processor that one core fills.
+/// Larger than any last-level cache that a single core can fill.
 const REGION_BYTES: usize = 256 << 20;
-/// Room before each payload, for a header, bytes.
+/// Space for a header before each payload.
 const HEADROOM_BYTES: usize = 1024;
-/// By so much neighbouring shards' places differ modulo 4 KiB, bytes: the encoder's 14 streams would else evict each other from the
-/// first-level cache.
+/// Offset between adjacent shards modulo 4 KiB. Without it, the encoder's 14 streams would evict each other from the L1 cache.
 const STAGGER_BYTES: usize = 256;
 
 /// The 14 shards of one stripe.
 pub(super) type Shards<'a> = [&'a mut [u8]; TOTAL_SHARDS];
 
-/// The memory, for one length of shards after the other.
+/// The benchmark's memory, reused for each shard size.
 pub(super) struct Region(Pages);
 
 impl Region {
@@ -25,7 +24,7 @@ impl Region {
         Pages::new(REGION_BYTES).map(Self)
     }
 
-    /// As many stripes as fit, at least one, their data filled with what no two stripes share.
+    /// Returns as many stripes as fit (at least one), each filled with different data.
     pub(super) fn stripes(&mut self, shard_bytes: usize) -> Vec<Shards<'_>> {
         let stride_bytes =
             (HEADROOM_BYTES + shard_bytes).next_multiple_of(RECORD_ALIGN_BYTES) + STAGGER_BYTES;
@@ -44,7 +43,7 @@ impl Region {
     }
 }
 
-/// Words of a generator that is cheap and has no short period.
+/// Fills `bytes` from a cheap pseudorandom generator with a long period.
 fn fill(bytes: &mut [u8], state: &mut u64) {
     for word in bytes.chunks_exact_mut(8) {
         *state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);

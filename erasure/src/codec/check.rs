@@ -1,11 +1,11 @@
-//! The checks that every codec makes before it writes its first byte.
+//! Argument checks that every codec performs before it writes any output.
 
 use tenfour_types::limits::{DATA_SHARDS, PARITY_SHARDS, SHARD_ALIGN_BYTES, TOTAL_SHARDS};
 
 use crate::checksum::BlockSums;
 use crate::codec::{CodecError, Rebuilt, Source};
 
-/// The common length of the shards to encode.
+/// Validates the arguments of `encode`, and returns the common shard length.
 pub(super) fn encode(
     data: &[&[u8]; DATA_SHARDS],
     parity: &[&mut [u8]; PARITY_SHARDS],
@@ -22,8 +22,7 @@ pub(super) fn encode(
     Ok(shard_bytes)
 }
 
-/// The common length of the shards to reconstruct from and into, given the lengths of those that are present and what is wanted: an
-/// index and a length each.
+/// Validates a reconstruction, given the lengths of the present shards and the index and length of each requested one. Returns the common shard length.
 pub(super) fn reconstruct(
     present: &[Option<usize>; TOTAL_SHARDS],
     requested: impl Iterator<Item = (usize, usize)>,
@@ -54,7 +53,7 @@ pub(super) fn reconstruct(
     Ok(shard_bytes)
 }
 
-/// The same where sums come along.
+/// Like `reconstruct`, for shards with block checksums.
 pub(super) fn verified(
     present: &[Option<Source<'_>>; TOTAL_SHARDS],
     rebuild: &[Rebuilt<'_>],
@@ -67,7 +66,7 @@ pub(super) fn verified(
     Ok(shard_bytes)
 }
 
-/// The common length of a data shard before and after, and of the parity that is to follow it.
+/// Validates the arguments of `update`, and returns the common shard length.
 pub(super) fn update(
     index: usize,
     old: &[u8],

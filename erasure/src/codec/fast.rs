@@ -1,7 +1,6 @@
-//! A codec around one of our own kernels: checks, tiles for the cache, chooses the form of the arithmetic and the kind of store.
+//! The codec built on our own kernels. It validates arguments, tiles the work for the cache, and chooses the algorithm and the store type.
 //!
-//! Invariant: a kernel only ever sees slices of one length, a positive multiple of `SHARD_ALIGN_BYTES`; what was written around
-//! the cache is ordered before a call returns.
+//! Invariant: a kernel receives only slices of equal length, a positive multiple of `SHARD_ALIGN_BYTES`, and non-temporal stores are fenced before a call returns.
 
 use std::ops::Range;
 
@@ -13,14 +12,13 @@ use crate::field::PARITY_MATRIX;
 use crate::kernel::{Kernel, private_cache_bytes};
 use crate::plan::Plan;
 
-/// From so many rebuilt shards on the syndrome form beats a plain matrix product.
+/// Minimum number of rebuilt shards at which the syndrome form beats a plain matrix product.
 const SYNDROME_FROM_ROWS: usize = 2;
 
 #[derive(Debug)]
 pub(crate) struct KernelCodec {
     kernel: Box<dyn Kernel>,
-    /// Calls that touch more than this write around the cache: their bytes would not stay in the core's own cache anyway, and
-    /// reading the lines before overwriting them costs a fifth of the bandwidth. Smaller, it costs more than it saves.
+    /// Calls that touch more bytes than this use non-temporal stores: their output would not stay in the core's private cache anyway, and reading lines before overwriting them costs a fifth of the bandwidth. For smaller calls, non-temporal stores are slower.
     non_temporal_above_bytes: usize,
 }
 
@@ -29,7 +27,7 @@ impl KernelCodec {
         Self { kernel, non_temporal_above_bytes: private_cache_bytes() }
     }
 
-    /// Whether a call that reads ten shards and writes so many goes around the cache.
+    /// Whether a call that reads ten shards and writes `written` should use non-temporal stores.
     fn non_temporal(&self, shard_bytes: usize, written: usize) -> bool {
         shard_bytes.saturating_mul(DATA_SHARDS + written) > self.non_temporal_above_bytes
     }
@@ -135,7 +133,7 @@ impl Codec for KernelCodec {
     }
 }
 
-/// Up to four shards to write, in the order asked for.
+/// Up to four output shards, in the order requested.
 #[derive(Default)]
 struct Outputs<'a> {
     buffers: [&'a mut [u8]; PARITY_SHARDS],
@@ -159,7 +157,7 @@ impl<'a> Outputs<'a> {
     }
 }
 
-/// The blocks that are summed, the last one may be shorter.
+/// Returns the ranges of a shard's checksum blocks. The last one may be shorter.
 fn blocks(shard_bytes: usize) -> impl Iterator<Item = Range<usize>> {
     (0..shard_bytes)
         .step_by(CRC_BLOCK_BYTES)

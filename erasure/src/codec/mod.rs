@@ -1,9 +1,8 @@
-//! [`Codec`]: what every encoder of the 10+4 code does, how it fails, and which ones this machine has.
+//! The [`Codec`] trait for the 10+4 code, its errors, and the selection of an implementation.
 //!
-//! Which kernel runs is decided once, when the codec is made, from what the processor says it can do. Nothing is measured here.
+//! The kernel is chosen once, when the codec is created, from the processor's feature flags rather than by measurement.
 //!
-//! Invariant: every codec gives the same bytes for the same input, and checks its arguments before it writes the first one. Only
-//! what the bytes themselves show ([`CodecError::BadShard`]) is found while writing.
+//! Invariant: all codecs produce identical output, and validate their arguments before writing any. Only corrupt input ([`CodecError::BadShard`]) is detected while writing.
 
 mod check;
 mod fast;
@@ -21,21 +20,19 @@ use crate::plan::Plan;
 
 pub(crate) use crate::codec::fast::KernelCodec;
 
-/// An encoder and decoder of the 10+4 code. One call uses the calling thread alone and allocates nothing (the reference
-/// implementation excepted).
+/// An encoder and decoder for the 10+4 code. Calls run on the calling thread and, except in the reference implementation, do not allocate.
 pub trait Codec: Send + Sync + Debug {
-    /// The name by which [`by_name`] finds it.
+    /// Returns the name that [`by_name`] accepts.
     fn name(&self) -> &'static str;
 
-    /// Whether a stripe costs less when it is encoded by one call than piece by piece.
+    /// Whether encoding a stripe in one call is cheaper than encoding it in chunks.
     fn takes_whole_stripes(&self) -> bool {
         false
     }
 
-    /// Fills the 4 `parity` shards from the 10 `data` shards, all of one length: a positive multiple of `SHARD_ALIGN_BYTES`.
+    /// Computes the 4 `parity` shards from the 10 `data` shards. All must have the same length, a positive multiple of `SHARD_ALIGN_BYTES`.
     ///
-    /// With `sums`, also replaces each of the 14 shards' sums by the CRCs of its blocks, computed while the bytes are in cache;
-    /// the shards are then at most `SHARD_BYTES_MAX` long.
+    /// If `sums` is given, it is overwritten with the block CRCs of all 14 shards, computed while the data is in cache. The shards must then be at most `SHARD_BYTES_MAX` long.
     fn encode(
         &self,
         data: &[&[u8]; DATA_SHARDS],
@@ -43,19 +40,18 @@ pub trait Codec: Send + Sync + Debug {
         sums: Option<&mut [BlockSums; TOTAL_SHARDS]>,
     ) -> Result<(), CodecError>;
 
-    /// Computes the shards that `rebuild` names, each into its buffer, from those that are `present`: any 10 or more of the 14.
+    /// Reconstructs each shard in `rebuild` into its buffer, from the `present` shards: any 10 or more of the 14.
     ///
-    /// Lost shards that are not asked for cost nothing. All slices are of one length, as in [`encode`](Codec::encode).
+    /// Missing shards that are not requested cost nothing. All slices must have the same length, as in [`encode`](Codec::encode).
     fn reconstruct(
         &self,
         present: &[Option<&[u8]>; TOTAL_SHARDS],
         rebuild: &mut [(usize, &mut [u8])],
     ) -> Result<(), CodecError>;
 
-    /// [`reconstruct`](Codec::reconstruct) from shards that may have been damaged: the ten that are read are held against their sums
-    /// in the same pass, and the sums of what is rebuilt come along. The shards are at most `SHARD_BYTES_MAX` long.
+    /// Like [`reconstruct`](Codec::reconstruct), for shards that may be corrupt. In the same pass, it verifies the ten shards that it reads against their checksums, and computes the checksums of the rebuilt shards. Shards must be at most `SHARD_BYTES_MAX` long.
     ///
-    /// After [`CodecError::BadShard`] the buffers hold nothing of use: leave that shard out, and ask again.
+    /// After [`CodecError::BadShard`] the output buffers are invalid; retry without that shard.
     fn reconstruct_verified(
         &self,
         present: &[Option<Source<'_>>; TOTAL_SHARDS],
@@ -78,8 +74,7 @@ pub trait Codec: Send + Sync + Debug {
         Ok(())
     }
 
-    /// Makes `parity` follow data shard `index`, which was `old` and becomes `new`, without the other nine. All slices are of one
-    /// length, as in [`encode`](Codec::encode).
+    /// Updates `parity` for a change of data shard `index` from `old` to `new`, without reading the other nine. All slices must have the same length, as in [`encode`](Codec::encode).
     fn update(
         &self,
         index: usize,
@@ -89,27 +84,27 @@ pub trait Codec: Send + Sync + Debug {
     ) -> Result<(), CodecError>;
 }
 
-/// A shard to reconstruct from, and the CRCs that its blocks must have.
+/// An input shard of a reconstruction, with its expected block CRCs.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Source<'a> {
-    /// Its payload.
+    /// The shard's payload.
     pub bytes: &'a [u8],
-    /// The CRC of each of its blocks.
+    /// Expected CRC of each block.
     pub sums: &'a [u64],
 }
 
-/// A shard to reconstruct, and the CRCs of its blocks when that is done.
+/// An output shard of a reconstruction, with its computed block CRCs.
 #[derive(Debug)]
 pub struct Rebuilt<'a> {
-    /// Which shard.
+    /// Index of the shard in the stripe.
     pub index: usize,
-    /// Its payload.
+    /// Buffer that receives the payload.
     pub bytes: &'a mut [u8],
-    /// Whatever it held is replaced.
+    /// Overwritten with the block CRCs of the payload.
     pub sums: BlockSums,
 }
 
-/// The fastest codec of this machine.
+/// Returns the fastest codec that this machine can run.
 #[must_use]
 pub fn best() -> Arc<dyn Codec> {
     Arc::new(KernelCodec::new(kernel::best()))
@@ -133,26 +128,26 @@ pub fn all() -> Vec<Arc<dyn Codec>> {
     codecs
 }
 
-/// Why a call did nothing.
+/// Error of a codec call.
 #[derive(Debug, Clone, Copy, PartialEq, thiserror::Error)]
 pub enum CodecError {
     /// The first shard's length is not a positive multiple of `SHARD_ALIGN_BYTES`.
     #[error("invalid shard size {shard_bytes}: must be a positive multiple of {SHARD_ALIGN_BYTES} bytes")]
     ShardBytes {
-        /// Its length.
+        /// The invalid length.
         shard_bytes: usize,
     },
-    /// A shard is not as long as the others.
+    /// The shards differ in length.
     #[error("shard {index} has {found_bytes} bytes, the others have {expected_bytes}")]
     UnequalShards {
-        /// Which shard.
+        /// Index of the shard that differs.
         index: usize,
-        /// The others' length.
+        /// Length of the other shards.
         expected_bytes: usize,
-        /// Its length.
+        /// Length of this shard.
         found_bytes: usize,
     },
-    /// Checksums were asked for shards that have more blocks than [`BlockSums`] can hold.
+    /// Checksums were requested for shards with more blocks than [`BlockSums`] can hold.
     #[error("a shard of {shard_bytes} bytes has more than {CRC_BLOCKS_MAX} blocks")]
     TooManyBlocks {
         /// The shards' length.
@@ -161,48 +156,48 @@ pub enum CodecError {
     /// Fewer than 10 shards are present.
     #[error("too few shards: {present} present, {DATA_SHARDS} required")]
     TooFewShards {
-        /// How many are.
+        /// Number of shards present.
         present: usize,
     },
-    /// A shard was asked for that does not exist.
+    /// A requested shard index is out of range.
     #[error("invalid shard index {index}")]
     NoSuchShard {
-        /// The number asked for.
+        /// The invalid index.
         index: usize,
     },
-    /// A shard was asked for that is present.
+    /// A requested shard is already present.
     #[error("shard {index} is present and does not need to be rebuilt")]
     NotMissing {
-        /// Which shard.
+        /// Index of the shard.
         index: usize,
     },
-    /// A shard was asked for twice.
+    /// A shard was requested twice.
     #[error("shard {index} was requested twice")]
     AskedTwice {
-        /// Which shard.
+        /// Index of the shard.
         index: usize,
     },
-    /// A parity shard was given as the data shard that changes.
+    /// The shard to update is not a data shard.
     #[error("cannot update parity for shard {index}: it is not a data shard")]
     NotData {
-        /// Which shard.
+        /// Index of the shard.
         index: usize,
     },
-    /// A shard's bytes are not those that were summed, or the number of its sums is not that of its blocks. Go on without it.
+    /// A shard does not match its checksums, or has too few of them. Retry without it.
     #[error("block {block} of shard {index} does not match its checksum")]
     BadShard {
-        /// Which shard.
+        /// Index of the shard.
         index: usize,
-        /// The block, from 0.
+        /// Zero-based index of the block.
         block: usize,
     },
-    /// The reference implementation refused what passed all checks.
+    /// The reference implementation rejected arguments that had passed validation.
     #[error("reed-solomon-erasure: {0}")]
     Reference(reed_solomon_erasure::Error),
 }
 
 impl CodecError {
-    /// Whether the same call can succeed later: only with more shards.
+    /// Whether a retry can succeed, which is only the case with more shards.
     #[must_use]
     pub const fn is_retryable(&self) -> bool {
         matches!(self, Self::TooFewShards { .. })

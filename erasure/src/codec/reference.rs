@@ -1,7 +1,6 @@
-//! `reed-solomon-erasure` behind [`Codec`]: the implementation that all others are held against.
+//! `reed-solomon-erasure` as a [`Codec`]: the reference against which all others are verified.
 //!
-//! It copies and allocates when it reconstructs, since that crate fills in shards that it owns. Tests and comparisons use it,
-//! and whoever wants proof that the bytes on disk can be read without our kernels.
+//! Reconstruction copies and allocates, because that crate fills in shards that it owns. This codec serves tests and benchmarks, and shows that the data on disk can be read without our kernels.
 
 use reed_solomon_erasure::galois_8::ReedSolomon;
 use tenfour_types::limits::{DATA_SHARDS, PARITY_SHARDS, TOTAL_SHARDS};
@@ -13,7 +12,7 @@ use crate::codec::{Codec, CodecError, check};
 pub(super) struct Reference(ReedSolomon);
 
 impl Reference {
-    /// Its C part is compiled for processors with AVX2 and BMI2 and does not look before it runs, so this does.
+    /// The crate's C code is compiled for AVX2 and BMI2 without a runtime check, so check here.
     pub(super) fn detect() -> Option<Self> {
         #[cfg(target_arch = "x86_64")]
         if !(is_x86_feature_detected!("avx2") && is_x86_feature_detected!("bmi2")) {
@@ -62,7 +61,7 @@ impl Codec for Reference {
         Ok(())
     }
 
-    /// Parity is linear: what changes is the parity of the change.
+    /// The code is linear, so the change in parity is the parity of the change.
     fn update(
         &self,
         index: usize,

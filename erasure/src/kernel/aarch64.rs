@@ -1,11 +1,10 @@
-//! The kernel of AArch64: nibble tables looked up by `tbl`, 16 bytes at a time.
+//! The AArch64 kernel: nibble table lookups with `tbl`, 16 bytes at a time.
 //!
-//! `./check verbs` runs it emulated; on a processor it has not been measured.
+//! `./check` runs it under emulation; it has not been measured on real hardware.
 //!
-//! Sums are left to a second pass in cache, which multiplies as widely as a fold in these registers would: counted by LLVM's model of
-//! Neoverse V2, the fold would save nothing.
+//! Checksums are computed in a second pass over cached data. That pass uses multiplies as wide as a fused fold would, so by LLVM's model of Neoverse V2, fusing would gain nothing.
 //!
-//! There are no stores around the cache: the architecture's non-temporal pair store is a hint that no intrinsic offers.
+//! There are no non-temporal stores: the architecture's non-temporal pair store is only a hint, and has no intrinsic.
 
 use std::arch::aarch64::{
     uint8x16_t, vandq_u8, vdupq_n_u8, veorq_u8, vld1q_u8, vqtbl1q_u8, vshrq_n_u8, vst1q_u8,
@@ -16,11 +15,11 @@ use crate::kernel::Kernel;
 use crate::kernel::dispatch::kernel;
 use crate::kernel::vector::Vector;
 
-/// Exists only where NEON does.
+/// Can only be constructed if the CPU supports NEON.
 #[derive(Debug)]
 struct Neon(());
 
-/// The kernel, where its instructions exist.
+/// Returns the kernel if the CPU supports it.
 pub(super) fn all() -> Option<Box<dyn Kernel>> {
     std::arch::is_aarch64_feature_detected!("neon").then(|| Box::new(Neon(())) as Box<dyn Kernel>)
 }
@@ -69,7 +68,7 @@ impl Vector for V {
 
     #[inline(always)]
     unsafe fn stream(self, to: *mut u8) {
-        // SAFETY: the caller promises at least what `store` needs.
+        // SAFETY: the contract of `stream` includes that of `store`.
         unsafe { self.store(to) };
     }
 

@@ -1,22 +1,21 @@
-//! How much cache a core has to itself, and how lines are prefetched into it.
+//! Detection of a core's private cache size, and prefetch helpers.
 //!
-//! Invariant: some answer always comes back, whatever a processor or a hypervisor says. Miri has no `cpuid` and gets the defaults.
+//! Invariant: detection always returns a value, whatever the processor or hypervisor reports. Miri has no `cpuid`, and gets the defaults.
 
 use super::vector::Vector;
 use std::sync::OnceLock;
 use tenfour_types::limits::{DATA_SHARDS, SHARD_ALIGN_BYTES};
 
-/// When the processor does not say: what most server cores of the last years have.
+/// Used if the processor reports no size; typical of recent server cores.
 const PRIVATE_CACHE_BYTES_DEFAULT: usize = 1 << 20;
 
-/// The second-level cache of a core, bytes. Asked for once: in a virtual machine, `cpuid` takes as long as encoding a small stripe.
+/// Returns the size of a core's L2 cache. The result is cached, because in a virtual machine `cpuid` takes as long as encoding a small stripe.
 pub(crate) fn private_cache_bytes() -> usize {
     static DETECTED: OnceLock<usize> = OnceLock::new();
     *DETECTED.get_or_init(|| detect_l2_bytes().unwrap_or(PRIVATE_CACHE_BYTES_DEFAULT))
 }
 
-/// Whether prefetching every line long before its use helps a core that reads from memory, and any prefetch slows one that reads from its
-/// cache down. So it is with Intel's: a tenth less time, and a third more. On Zen 4 the former costs up to a half.
+/// Whether it pays to prefetch every line far ahead when reading from memory, and not at all when reading from cache. On Intel, the former saves a tenth of the time, and prefetching cached data adds a third. On Zen 4, far prefetching adds up to a half.
 pub(super) fn benefits_from_far_prefetch() -> bool {
     static DETECTED: OnceLock<bool> = OnceLock::new();
     *DETECTED.get_or_init(is_intel)
@@ -40,14 +39,12 @@ fn is_intel() -> bool {
 #[cfg(not(all(target_arch = "x86_64", not(miri))))]
 fn prefetch(_from: *const u8) {}
 
-/// How far ahead of its use a pair of lines is prefetched, bytes.
+/// Prefetch distance for pairs of lines.
 const AHEAD_BYTES: usize = 256;
-/// The same where every line is, and comes from memory.
+/// Prefetch distance when every line is prefetched from memory.
 const FAR_AHEAD_BYTES: usize = 1536;
 
-/// Prefetches lines that are used soon: a pair of them (one request brings both) of the even streams at the first line of a pair, of
-/// the odd streams at the second. While sums are multiplied the processor does not come far enough ahead by itself. More requests,
-/// or all at once, or before the loads, cost more than they bring.
+/// Prefetches pairs of lines (one request fetches both): for the even streams at the first line of a pair, and for the odd streams at the second. While it computes checksums, the processor does not run far enough ahead by itself. Issuing more requests, or all at once, or before the loads, is slower.
 #[inline(always)]
 pub(super) fn prefetch_ahead(streams: &[*const u8; DATA_SHARDS], offset: usize) {
     if offset.is_multiple_of(2 * SHARD_ALIGN_BYTES) {
@@ -57,7 +54,7 @@ pub(super) fn prefetch_ahead(streams: &[*const u8; DATA_SHARDS], offset: usize) 
     }
 }
 
-/// Prefetches a line of every stream long before its use, if they come from memory, as they do when the stores go there.
+/// Prefetches a line of every stream far ahead. Only done with non-temporal stores, which imply that the input comes from memory.
 #[inline(always)]
 pub(super) fn prefetch_far_ahead<V: Vector, const STREAM: bool>(
     streams: &[*const u8; DATA_SHARDS],

@@ -1,13 +1,13 @@
-//! The caches of an x86 processor as `cpuid` describes them, and its prefetch instruction.
+//! Cache detection with `cpuid`, and the prefetch instruction, for x86.
 
 use std::arch::x86_64::{__cpuid, __cpuid_count, _MM_HINT_T0, _mm_prefetch};
 
-/// Intel's leaf of cache parameters, and AMD's in the same format.
+/// Intel's cache parameters leaf, and AMD's equivalent with the same format.
 const LEAVES: [u32; 2] = [4, 0x8000_001d];
-/// More caches than any processor has levels and kinds.
+/// Upper bound on the number of cache descriptors of any processor.
 const CACHES_MAX: u32 = 8;
 
-/// The size of the unified second-level cache, bytes; `None` when no leaf tells.
+/// Returns the size of the unified L2 cache, or `None` if no leaf reports it.
 pub(super) fn second_level_cache_bytes() -> Option<usize> {
     LEAVES.iter().find_map(|leaf| (0..CACHES_MAX).find_map(|index| unified_second_level(*leaf, index)))
 }
@@ -18,10 +18,10 @@ pub(super) fn is_intel() -> bool {
     [maker.ebx, maker.edx, maker.ecx].map(u32::to_le_bytes).as_flattened() == b"GenuineIntel"
 }
 
-/// Prefetches a line, which need not exist.
+/// Prefetches a line. The address need not be valid.
 #[inline(always)]
 pub(super) fn prefetch(from: *const u8) {
-    // SAFETY: every x86-64 processor has SSE; a prefetch reads nothing and faults nowhere.
+    // SAFETY: every x86-64 processor has SSE, and a prefetch never faults.
     unsafe { _mm_prefetch::<_MM_HINT_T0>(from.cast()) };
 }
 

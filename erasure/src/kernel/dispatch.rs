@@ -1,12 +1,10 @@
-//! From checked slices to the generic loops, for one instruction set, one number of rows and one kind of store.
+//! Dispatches from validated slices to the generic loop for an instruction set, row count and store type.
 
 use tenfour_types::limits::{PARITY_SHARDS, SHARD_ALIGN_BYTES};
 
-/// The kernel of an instruction set: the generic loops behind functions that enable it, with the checks that make them safe.
+/// Defines the kernel for an instruction set: wraps the generic loops in functions that enable the target features, with the checks that make them safe.
 ///
-/// The module must have a vector type `V` and a type `$kernel` whose values exist only where the instructions do. With a second
-/// set of instructions there must also be a [`Sum`](crate::kernel::vector::Sum) named `Folded`, and the kernel's field
-/// `$carryless` says whether those exist.
+/// The module must define a vector type `V`, and a type `$kernel` that can only be constructed if the CPU has the features. If a second feature set is given, it must also define a [`Checksum`](crate::kernel::vector::Checksum) named `Folded`, and the kernel's field `$carryless` says whether the CPU has those features.
 macro_rules! kernel {
     ($kernel:ident, $name:literal $(, #[$enable:meta])? $(; $carryless:ident, #[$enable_sums:meta])?) => {
         mod plain {
@@ -23,7 +21,7 @@ macro_rules! kernel {
                 outputs: &[*mut u8; 4],
                 bytes: usize,
             ) {
-                // SAFETY: the caller promises what the loop asks for, and the instructions are enabled.
+                // SAFETY: the caller upholds the loop's contract, and the target features are enabled.
                 unsafe {
                     generic::syndrome::<V, ROWS, COLUMNS, STREAM>(data, stored, combine, outputs, bytes);
                 }
@@ -37,7 +35,7 @@ macro_rules! kernel {
                 bytes: usize,
             ) {
                 let (third, rows) = (partners.third, &partners.rows);
-                // SAFETY: the caller promises what the loop asks for, and the instructions are enabled.
+                // SAFETY: the caller upholds the loop's contract, and the target features are enabled.
                 unsafe { generic::correct::<V, ON_A_LINE, STREAM>(sources, third, rows, outputs, bytes) };
             }
 
@@ -49,7 +47,7 @@ macro_rules! kernel {
                 parity: &[*mut u8; 4],
                 bytes: usize,
             ) {
-                // SAFETY: the caller promises what the loop asks for, and the instructions are enabled.
+                // SAFETY: the caller upholds the loop's contract, and the target features are enabled.
                 unsafe { generic::update::<V>(old, new, column, parity, bytes) }
             }
         }
@@ -70,7 +68,7 @@ macro_rules! kernel {
                 let bytes = $crate::kernel::dispatch::common_length(data, parity);
                 let inputs = data.map(<[u8]>::as_ptr);
                 let (outputs, aligned) = $crate::kernel::dispatch::places::<V>(parity);
-                // SAFETY: `self` exists, so the instructions do; all slices are `bytes` long; `&mut` excludes overlap.
+                // SAFETY: `self` proves CPU support; all slices are `bytes` long; `&mut` rules out overlap.
                 unsafe {
                     if non_temporal && aligned {
                         plain::encode::<true>(&inputs, &outputs, 0..bytes);
@@ -93,8 +91,7 @@ macro_rules! kernel {
                 $crate::kernel::dispatch::check_block(&block, $crate::kernel::dispatch::common_length(data, parity));
                 let inputs = data.map(<[u8]>::as_ptr);
                 let (outputs, aligned) = $crate::kernel::dispatch::places::<V>(parity);
-                // SAFETY: `self` exists and the field is set, so the instructions exist; the block lies in all slices; `&mut`
-                // excludes overlap.
+                // SAFETY: `self` and the field prove CPU support; the block is within all slices; `&mut` rules out overlap.
                 unsafe {
                     if non_temporal && aligned {
                         summed::encode::<true>(&inputs, &outputs, block)
@@ -114,7 +111,7 @@ macro_rules! kernel {
                 let bytes = $crate::kernel::dispatch::common_length(sources, outputs);
                 let inputs = sources.map(<[u8]>::as_ptr);
                 let (places, aligned) = $crate::kernel::dispatch::places::<V>(outputs);
-                // SAFETY: `self` exists, so the instructions do; all slices are `bytes` long; `&mut` excludes overlap.
+                // SAFETY: `self` proves CPU support; all slices are `bytes` long; `&mut` rules out overlap.
                 unsafe {
                     $crate::kernel::dispatch::by_rows!(outputs.len(), non_temporal && aligned,
                         plain::product(&inputs, rows, &places, 0..bytes));
@@ -135,8 +132,7 @@ macro_rules! kernel {
                 $crate::kernel::dispatch::check_block(&block, $crate::kernel::dispatch::common_length(sources, outputs));
                 let inputs = sources.map(<[u8]>::as_ptr);
                 let (places, aligned) = $crate::kernel::dispatch::places::<V>(outputs);
-                // SAFETY: `self` exists and the field is set, so the instructions exist; the block lies in all slices; `&mut`
-                // excludes overlap.
+                // SAFETY: `self` and the field prove CPU support; the block is within all slices; `&mut` rules out overlap.
                 unsafe {
                     $crate::kernel::dispatch::by_rows!(outputs.len(), non_temporal && aligned,
                         summed::product(&inputs, rows, &places, block))
@@ -157,7 +153,7 @@ macro_rules! kernel {
                 let inputs = data.map(<[u8]>::as_ptr);
                 let stored = stored.map(<[u8]>::as_ptr);
                 let (places, aligned) = $crate::kernel::dispatch::places::<V>(outputs);
-                // SAFETY: `self` exists, so the instructions do; all slices are `bytes` long; `&mut` excludes overlap.
+                // SAFETY: `self` proves CPU support; all slices are `bytes` long; `&mut` rules out overlap.
                 unsafe {
                     $crate::kernel::dispatch::by_rows!(outputs.len(), columns, non_temporal && aligned,
                         plain::syndrome(&inputs, &stored, combine, &places, bytes));
@@ -174,7 +170,7 @@ macro_rules! kernel {
                 let bytes = $crate::kernel::dispatch::common_length(sources, outputs);
                 let inputs = sources.map(<[u8]>::as_ptr);
                 let (places, aligned) = $crate::kernel::dispatch::places::<V>(outputs);
-                // SAFETY: `self` exists, so the instructions do; all slices are `bytes` long; `&mut` excludes overlap.
+                // SAFETY: `self` proves CPU support; all slices are `bytes` long; `&mut` rules out overlap.
                 unsafe {
                     match (partners.on_a_line, non_temporal && aligned) {
                         (false, false) => plain::correct::<false, false>(&inputs, partners, &places, bytes),
@@ -188,19 +184,19 @@ macro_rules! kernel {
             fn update(&self, old: &[u8], new: &[u8], column: [u8; 4], parity: &mut [&mut [u8]; 4]) {
                 let bytes = $crate::kernel::dispatch::common_length(&[old, new], parity);
                 let (outputs, _) = $crate::kernel::dispatch::places::<V>(parity);
-                // SAFETY: `self` exists, so the instructions do; all slices are `bytes` long; `&mut` excludes overlap.
+                // SAFETY: `self` proves CPU support; all slices are `bytes` long; `&mut` rules out overlap.
                 unsafe { plain::update(old.as_ptr(), new.as_ptr(), column, &outputs, bytes) };
             }
 
             fn fence(&self) {
-                // SAFETY: `self` exists, so the instructions do.
+                // SAFETY: `self` proves CPU support.
                 unsafe { <V as $crate::kernel::vector::Vector>::fence() };
             }
         }
     };
 }
 
-/// The two loops that can sum along, for a vector and a sum.
+/// Defines the two loops that can also compute checksums, for a vector type and a checksum type.
 macro_rules! loops {
     ($vector:ty, $sum:ty $(, #[$enable:meta])?) => {
         $crate::kernel::dispatch::encode_loop!($vector, $sum $(, #[$enable])?);
@@ -212,13 +208,13 @@ macro_rules! loops {
             outputs: &[*mut u8; 4],
             range: std::ops::Range<usize>,
         ) -> [u64; 14] {
-            // SAFETY: the caller promises what the loop asks for, and the instructions are enabled.
+            // SAFETY: the caller upholds the loop's contract, and the target features are enabled.
             unsafe { generic::product::<$vector, $sum, ROWS, STREAM>(sources, rows, outputs, range) }
         }
     };
 }
 
-/// The first of them.
+/// Defines the encode loop only.
 macro_rules! encode_loop {
     ($vector:ty, $sum:ty $(, #[$enable:meta])?) => {
         $(#[$enable])?
@@ -227,13 +223,13 @@ macro_rules! encode_loop {
             parity: &[*mut u8; 4],
             range: std::ops::Range<usize>,
         ) -> [u64; 14] {
-            // SAFETY: the caller promises what the loop asks for, and the instructions are enabled.
+            // SAFETY: the caller upholds the loop's contract, and the target features are enabled.
             unsafe { generic::encode::<$vector, $sum, STREAM>(data, parity, range) }
         }
     };
 }
 
-/// Calls the function for one to four rows, and for as many columns or, when they do not go with the rows, for all four.
+/// Calls the instance of a function for one to four rows. The second form also selects as many columns as rows if that is enough, and otherwise all four.
 macro_rules! by_rows {
     ($rows:expr, $stream:expr, $module:ident::$function:ident $arguments:tt) => {
         match ($rows, $stream) {
@@ -269,7 +265,7 @@ macro_rules! by_rows {
 
 pub(super) use {by_rows, encode_loop, kernel, loops};
 
-/// The length that all slices have.
+/// Returns the common length of the slices. Panics if they differ or are not a multiple of 64 bytes.
 pub(super) fn common_length(inputs: &[&[u8]], outputs: &[&mut [u8]]) -> usize {
     let bytes = inputs.first().map_or(0, |input| input.len());
     assert!(inputs.iter().all(|input| input.len() == bytes), "inputs of unequal length");
@@ -278,7 +274,7 @@ pub(super) fn common_length(inputs: &[&[u8]], outputs: &[&mut [u8]]) -> usize {
     bytes
 }
 
-/// A block to sum: whole lines, at least one, inside the slices.
+/// Asserts that a checksum block is non-empty, aligned to cache lines, and within the slices.
 #[cfg(target_arch = "x86_64")]
 pub(super) fn check_block(block: &std::ops::Range<usize>, bytes: usize) {
     assert!(block.start < block.end && block.end <= bytes, "block is empty or outside the shards");
@@ -286,7 +282,7 @@ pub(super) fn check_block(block: &std::ops::Range<usize>, bytes: usize) {
     assert!(block.end.is_multiple_of(SHARD_ALIGN_BYTES), "block end is not a multiple of 64 bytes");
 }
 
-/// Where up to four outputs begin, and whether all of that is aligned to the vector; the places beyond them are not to be used.
+/// Returns pointers to up to four outputs, and whether all are vector-aligned. Unused entries are null.
 pub(super) fn places<V: super::vector::Vector>(
     outputs: &mut [&mut [u8]],
 ) -> ([*mut u8; PARITY_SHARDS], bool) {
@@ -300,7 +296,7 @@ pub(super) fn places<V: super::vector::Vector>(
     (output_pointers, aligned)
 }
 
-/// How many of the first columns hold all that is not zero.
+/// Returns the number of columns up to the last non-zero one.
 pub(super) fn columns(combine: &[[u8; PARITY_SHARDS]]) -> usize {
     let used = |column: usize| combine.iter().any(|row| row[column] != 0);
     (0..PARITY_SHARDS).rev().find(|column| used(*column)).map_or(0, |last| last + 1)

@@ -1,9 +1,8 @@
-//! The loops, written once over [`Vector`] and [`Checksum`] and inlined into a function per instruction set.
+//! The kernel loops, generic over [`Vector`] and [`Checksum`], and inlined into one function per instruction set.
 //!
-//! Each step takes a vector of each stream, in order, which is what the hardware prefetcher follows best.
+//! Each step loads one vector from each stream in order, which suits the hardware prefetcher best.
 //!
-//! No closures here: they would be compiled without the instruction set of the function they are inlined into. Nothing here
-//! orders streamed stores: whoever asked for them ends with [`Vector::fence`].
+//! Avoid closures here: they would be compiled without the target features of the function that they are inlined into. The loops do not fence non-temporal stores; the caller must finish with [`Vector::fence`].
 
 use std::ops::Range;
 
@@ -31,7 +30,7 @@ impl<V: Vector> Constants<V> {
     /// The instruction set exists.
     #[inline(always)]
     pub(super) unsafe fn new() -> Self {
-        // SAFETY: as the caller promises.
+        // SAFETY: guaranteed by the caller.
         unsafe {
             Self {
                 by_2: V::factor(2),
@@ -47,21 +46,19 @@ impl<V: Vector> Constants<V> {
     }
 }
 
-/// Four parities of one vector of each data shard, in ten multiplications instead of forty.
+/// Computes four parity vectors from one vector of each data shard, in ten multiplications instead of forty.
 ///
-/// The evaluation points 0 to 13 of the code lie in the 16 elements {0..15}, a subspace over GF(2), so the sums split in pairs as
-/// an additive FFT's do (Gao and Mateer, "Additive Fast Fourier Transforms over Finite Fields", 2010). Holds for this matrix only;
-/// the test of the 80 unit bits compares both maps.
+/// The code's evaluation points 0 to 13 lie in {0..15}, a subspace over GF(2), so the sums split into pairs as in an additive FFT (Gao and Mateer, "Additive Fast Fourier Transforms over Finite Fields", 2010). This holds only for this matrix; a test compares both linear maps on all 80 unit bits.
 ///
 /// # Safety
-/// The instruction set exists.
+/// The CPU must support the instruction set.
 #[inline(always)]
 pub(super) unsafe fn parity_of<V: Vector>(
     constants: &Constants<V>,
     data: &[V; DATA_SHARDS],
 ) -> [V; PARITY_SHARDS] {
     let [d0, d1, d2, d3, d4, d5, d6, d7, d8, d9] = *data;
-    // SAFETY: as the caller promises.
+    // SAFETY: guaranteed by the caller.
     unsafe {
         let (a0, b0) = (d0.add(d1), d1);
         let a1 = d2.add(d3);
@@ -81,14 +78,14 @@ pub(super) unsafe fn parity_of<V: Vector>(
     }
 }
 
-/// From five pairs the two that are missing.
+/// Computes the two missing pairs from five known ones.
 ///
 /// # Safety
-/// The instruction set exists.
+/// The CPU must support the instruction set.
 #[inline(always)]
 unsafe fn fold<V: Vector>(constants: &Constants<V>, pairs: [V; 5]) -> [V; 2] {
     let [x0, x1, x2, x3, x4] = pairs;
-    // SAFETY: as the caller promises.
+    // SAFETY: guaranteed by the caller.
     unsafe {
         let x01 = x0.add(x1);
         let x04 = x0.add(x4);
@@ -97,20 +94,18 @@ unsafe fn fold<V: Vector>(constants: &Constants<V>, pairs: [V; 5]) -> [V; 2] {
     }
 }
 
-/// Encodes a range of each shard, and sums all 14 over it.
+/// Encodes `range` of each shard, and returns the checksums of all 14 shards over it.
 ///
 /// # Safety
-/// The instruction set exists; both ends of `range` are multiples of 64, and so many bytes as its end are readable at each of
-/// `data` and writable at each of `parity`, no parity overlapping anything else; with `STREAM` each of `parity` is a multiple
-/// of `V::BYTES`.
+/// The CPU must support the instruction set. Both ends of `range` must be multiples of 64. `range.end` bytes must be readable at each `data` pointer and writable at each `parity` pointer, and no parity may overlap anything else. With `STREAM`, each `parity` pointer must be aligned to `V::BYTES`.
 #[inline(always)]
 pub(super) unsafe fn encode<V: Vector, S: Checksum<V>, const STREAM: bool>(
     data: &[*const u8; DATA_SHARDS],
     parity: &[*mut u8; PARITY_SHARDS],
     range: Range<usize>,
 ) -> [u64; TOTAL_SHARDS] {
-    // A loop of its own for each way to ask: a branch in its middle costs a fifth, for what then no longer stays in registers.
-    // SAFETY: as the caller promises.
+    // Each prefetch strategy has its own loop: a branch inside would cause register spills that cost a fifth.
+    // SAFETY: guaranteed by the caller.
     unsafe {
         if (STREAM || S::NEEDS_PREFETCH) && benefits_from_far_prefetch() {
             encode_with_prefetch::<V, S, STREAM, true>(data, parity, range)
@@ -128,7 +123,7 @@ unsafe fn encode_with_prefetch<V: Vector, S: Checksum<V>, const STREAM: bool, co
     parity: &[*mut u8; PARITY_SHARDS],
     range: Range<usize>,
 ) -> [u64; TOTAL_SHARDS] {
-    // SAFETY: as the caller promises; a line begins 64 bytes or more before the range's end.
+    // SAFETY: guaranteed by the caller; every line starts at least 64 bytes before the end of the range.
     unsafe {
         let constants = Constants::<V>::new();
         let sum = S::new();
@@ -151,11 +146,10 @@ unsafe fn encode_with_prefetch<V: Vector, S: Checksum<V>, const STREAM: bool, co
     }
 }
 
-/// `outputs[n] = Σ rows[n][s] · sources[s]` for the first `ROWS_PER_PAGE` rows, over a range; the sums are those of the ten sources, then of
-/// the outputs.
+/// Computes `outputs[n] = Σ rows[n][s] · sources[s]` over `range`, for the first `ROWS` rows. Returns the checksums of the ten sources, followed by those of the outputs.
 ///
 /// # Safety
-/// As [`encode`], for `sources` and the first `ROWS_PER_PAGE` of `outputs`.
+/// As for [`encode`], applied to `sources` and the first `ROWS` of `outputs`.
 #[inline(always)]
 pub(super) unsafe fn product<V: Vector, S: Checksum<V>, const ROWS: usize, const STREAM: bool>(
     sources: &[*const u8; DATA_SHARDS],
@@ -163,7 +157,7 @@ pub(super) unsafe fn product<V: Vector, S: Checksum<V>, const ROWS: usize, const
     outputs: &[*mut u8; PARITY_SHARDS],
     range: Range<usize>,
 ) -> [u64; TOTAL_SHARDS] {
-    // SAFETY: as the caller promises; every offset below is less than the range's end by a vector or more.
+    // SAFETY: guaranteed by the caller; every offset is at least one vector before the end of the range.
     unsafe {
         let factors = factors::<V, DATA_SHARDS, ROWS>(rows);
         let sum = S::new();
@@ -201,12 +195,10 @@ pub(super) unsafe fn product<V: Vector, S: Checksum<V>, const ROWS: usize, const
     }
 }
 
-/// `outputs[n] = stored[n] + Σ combine[n][q] · (parity(data)[q] + stored[q])` for the first `ROWS_PER_PAGE` rows and the first `COLUMNS`
-/// parities.
+/// Computes `outputs[n] = stored[n] + Σ combine[n][q] · (parity(data)[q] + stored[q])` for the first `ROWS` rows and the first `COLUMNS` parities.
 ///
 /// # Safety
-/// As [`encode`], for `data`, the first `COLUMNS` of `stored`, the first `ROWS_PER_PAGE` of `outputs`, and the range from 0 to `bytes`; there
-/// are no more rows than columns.
+/// As for [`encode`], applied to `data`, the first `COLUMNS` of `stored`, the first `ROWS` of `outputs`, and the range from 0 to `bytes`. There must be no more rows than columns.
 #[inline(always)]
 pub(super) unsafe fn syndrome<V: Vector, const ROWS: usize, const COLUMNS: usize, const STREAM: bool>(
     data: &[*const u8; DATA_SHARDS],
@@ -215,7 +207,7 @@ pub(super) unsafe fn syndrome<V: Vector, const ROWS: usize, const COLUMNS: usize
     outputs: &[*mut u8; PARITY_SHARDS],
     bytes: usize,
 ) {
-    // SAFETY: as the caller promises; every offset below is less than `bytes` by a vector or more.
+    // SAFETY: guaranteed by the caller; every offset is at least one vector below `bytes`.
     unsafe {
         let constants = Constants::<V>::new();
         let factors = factors::<V, PARITY_SHARDS, ROWS>(combine);
@@ -251,11 +243,10 @@ pub(super) unsafe fn syndrome<V: Vector, const ROWS: usize, const COLUMNS: usize
     }
 }
 
-/// Four lost shards in four different pairs: `outputs[n]` is its partner `sources[6 + n]` plus `Σ rows[n][t] · terms[t]`, the terms as
-/// [`Partners`](crate::plan::Partners) tells. Each source is loaded once, and there are 22 multiplications.
+/// Reconstructs four lost shards in four different pairs: `outputs[n]` is its partner `sources[6 + n]` plus `Σ rows[n][t] · terms[t]`, with the terms described in [`Partners`](crate::plan::Partners). Loads each source once, and takes 22 multiplications.
 ///
 /// # Safety
-/// As [`encode`], for `sources`, `outputs` and the range from 0 to `bytes`.
+/// As for [`encode`], applied to `sources`, `outputs` and the range from 0 to `bytes`.
 #[inline(always)]
 pub(super) unsafe fn correct<V: Vector, const COLLINEAR: bool, const STREAM: bool>(
     sources: &[*const u8; DATA_SHARDS],
@@ -264,7 +255,7 @@ pub(super) unsafe fn correct<V: Vector, const COLLINEAR: bool, const STREAM: boo
     outputs: &[*mut u8; PARITY_SHARDS],
     bytes: usize,
 ) {
-    // SAFETY: as the caller promises; every offset below is less than `bytes` by a vector or more.
+    // SAFETY: guaranteed by the caller; every offset is at least one vector below `bytes`.
     unsafe {
         let third = [V::factor(third[0]), V::factor(third[1])];
         let factors = factors::<V, TERMS, PARITY_SHARDS>(rows);
@@ -315,7 +306,7 @@ pub(super) unsafe fn update<V: Vector>(
     parity: &[*mut u8; PARITY_SHARDS],
     bytes: usize,
 ) {
-    // SAFETY: as the caller promises; every offset below is less than `bytes` by a vector or more.
+    // SAFETY: guaranteed by the caller; every offset is at least one vector below `bytes`.
     unsafe {
         let factors = factors::<V, 1, PARITY_SHARDS>(&[[column[0]], [column[1]], [column[2]], [column[3]]]);
         let mut offset = 0;
@@ -338,7 +329,7 @@ pub(super) unsafe fn update<V: Vector>(
 unsafe fn factors<V: Vector, const COLUMNS: usize, const ROWS: usize>(
     matrix: &[[u8; COLUMNS]; PARITY_SHARDS],
 ) -> [[V::Factor; COLUMNS]; ROWS] {
-    // SAFETY: as the caller promises.
+    // SAFETY: guaranteed by the caller.
     unsafe {
         let mut factors = [[V::factor(0); COLUMNS]; ROWS];
         let mut row = 0;
@@ -365,7 +356,7 @@ unsafe fn fold_all<V: Vector, S: Checksum<V>, const COUNT: usize>(
 ) {
     let mut index = 0;
     while index < COUNT {
-        // SAFETY: as the caller promises.
+        // SAFETY: guaranteed by the caller.
         states[first + index] = unsafe { sum.fold(states[first + index], values[index]) };
         index += 1;
     }
@@ -381,7 +372,7 @@ unsafe fn finish_all<V: Vector, S: Checksum<V>>(
     let mut sums = [0; TOTAL_SHARDS];
     let mut shard = 0;
     while shard < TOTAL_SHARDS {
-        // SAFETY: as the caller promises.
+        // SAFETY: guaranteed by the caller.
         sums[shard] = unsafe { sum.finish(states[shard]) };
         shard += 1;
     }

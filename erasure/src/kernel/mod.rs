@@ -1,9 +1,8 @@
-//! The kernels: the same loops of the code over vectors of several kinds, and MD5 of many streams side by side.
+//! SIMD kernels: the erasure coding loops for several vector types, and multi-stream MD5.
 //!
-//! `unsafe` is allowed here because vector instructions need it: raw loads and stores, and instructions that exist only on some
-//! processors. Each kernel is a value that can only be made where its instructions exist.
+//! `unsafe` is allowed here for raw loads and stores, and for instructions that only some processors have. Each kernel is a value that can only be constructed if the CPU supports its instructions.
 //!
-//! Invariant: a kernel looks at the lengths of all slices that it gets before it turns the first one into a pointer.
+//! Invariant: a kernel checks the lengths of all its slices before it converts any of them to a pointer.
 #![allow(unsafe_code)]
 
 #[cfg(target_arch = "aarch64")]
@@ -31,16 +30,14 @@ use crate::plan::Partners;
 
 pub(crate) use cache::private_cache_bytes;
 
-/// The arithmetic of the code on one instruction set. All slices of a call are of one length, a multiple of 64, and there are one to
-/// four outputs (checked: a breach is a bug of this crate and panics).
+/// Erasure coding arithmetic for one instruction set. All slices of a call must have the same length, a multiple of 64, and there must be one to four outputs; otherwise the call panics.
 ///
-/// `non_temporal` writes around the cache where alignment allows it; [`fence`](Kernel::fence) must follow before anybody else is
-/// told of those bytes.
+/// `non_temporal` bypasses the cache if the outputs are aligned. Call [`fence`](Kernel::fence) before publishing such output to another thread or device.
 pub(crate) trait Kernel: Send + Sync + Debug {
     /// The codec's name.
     fn name(&self) -> &'static str;
 
-    /// The four parities of the ten data.
+    /// Computes the four parity shards from the ten data shards.
     fn encode(
         &self,
         data: &[&[u8]; DATA_SHARDS],
@@ -48,8 +45,7 @@ pub(crate) trait Kernel: Send + Sync + Debug {
         non_temporal: bool,
     );
 
-    /// [`encode`](Kernel::encode) of a range, and the CRC-64/NVME of all 14 over it; unless a kernel can do better, in a second
-    /// pass while the bytes are in cache.
+    /// Like [`encode`](Kernel::encode) over a range, and returns the CRC-64/NVME of all 14 shards over it. The default implementation makes a second pass while the data is in cache.
     fn encode_block(
         &self,
         data: &[&[u8]; DATA_SHARDS],
@@ -69,8 +65,7 @@ pub(crate) trait Kernel: Send + Sync + Debug {
         non_temporal: bool,
     );
 
-    /// [`product`](Kernel::product) of a range, and the CRC-64/NVME of the ten sources and then of the outputs over it, as with
-    /// [`encode_block`](Kernel::encode_block).
+    /// Like [`product`](Kernel::product) over a range, and returns the CRC-64/NVME of the ten sources and then of the outputs, as [`encode_block`](Kernel::encode_block) does.
     fn product_block(
         &self,
         sources: &[&[u8]; DATA_SHARDS],
@@ -92,7 +87,7 @@ pub(crate) trait Kernel: Send + Sync + Debug {
         non_temporal: bool,
     );
 
-    /// Four lost shards from their partners; sources and outputs in the order of `partners`.
+    /// Reconstructs four lost shards from their partners. Sources and outputs are in the order given by `partners`.
     fn correct(
         &self,
         sources: &[&[u8]; DATA_SHARDS],
@@ -110,11 +105,11 @@ pub(crate) trait Kernel: Send + Sync + Debug {
         parity: &mut [&mut [u8]; PARITY_SHARDS],
     );
 
-    /// Orders what was written around the cache before all that follows.
+    /// Orders earlier non-temporal stores before all later stores.
     fn fence(&self);
 }
 
-/// Every kernel whose instructions this machine has, fastest first.
+/// Returns all kernels that this CPU supports, fastest first.
 pub(crate) fn all() -> Vec<Box<dyn Kernel>> {
     let mut kernels: Vec<Box<dyn Kernel>> = Vec::new();
     #[cfg(target_arch = "x86_64")]
@@ -125,7 +120,7 @@ pub(crate) fn all() -> Vec<Box<dyn Kernel>> {
     kernels
 }
 
-/// The fastest of them.
+/// Returns the fastest kernel that this CPU supports.
 pub(crate) fn best() -> Box<dyn Kernel> {
     all().into_iter().next().unwrap_or_else(|| Box::new(scalar::Scalar))
 }
@@ -157,7 +152,7 @@ fn product_then_sum<K: Kernel + ?Sized>(
     sums_of(&sources, &parts[..count])
 }
 
-/// The sums of the inputs, then of the outputs; 0 beyond them.
+/// Returns the checksums of the inputs, then of the outputs, padded with zeros.
 fn sums_of(inputs: &[&[u8]; DATA_SHARDS], outputs: &[&mut [u8]]) -> [u64; TOTAL_SHARDS] {
     let mut sums = [0; TOTAL_SHARDS];
     let slices = inputs.iter().copied().chain(outputs.iter().map(|output| &**output));

@@ -1,25 +1,23 @@
-//! The portable kernel: eight bytes in a word, no instruction that not every processor has.
+//! The portable kernel, which processes eight bytes per 64-bit word without special instructions.
 //!
-//! A product with a constant is the sum of the doublings that the constant's bits select; for the constants of the
-//! ten-multiplication form the compiler removes what is not selected.
+//! Multiplying by a constant sums the doublings that the constant's bits select. For the constants of the ten-multiplication form, the compiler removes the unused terms.
 
 use crate::kernel::dispatch::kernel;
 use crate::kernel::vector::Vector;
 
-/// The portable kernel.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Scalar;
 
 const WORDS: usize = 2;
 type V = Words;
 
-/// A few words, so that the compiler can put them into whatever vector the target has.
+/// Several words, so that the compiler can vectorize for whatever the target supports.
 #[derive(Clone, Copy)]
 struct Words([u64; WORDS]);
 
 const EACH_LOW_BIT: u64 = 0x0101_0101_0101_0101;
 
-/// Every byte times 2: shifted, and reduced by 0x1d where a bit fell out.
+/// Multiplies every byte by 2: shifts it, and reduces by 0x1d on overflow.
 #[inline(always)]
 fn double(word: u64) -> u64 {
     let carry = (word >> 7) & EACH_LOW_BIT;
@@ -28,7 +26,7 @@ fn double(word: u64) -> u64 {
 
 impl Vector for Words {
     const BYTES: usize = 8 * WORDS;
-    /// A mask of ones for each bit that is set.
+    /// One mask per bit of the constant: all ones if the bit is set.
     type Factor = [u64; 8];
 
     #[inline(always)]
@@ -84,7 +82,7 @@ impl Vector for Words {
 
     #[inline(always)]
     unsafe fn stream(self, to: *mut u8) {
-        // SAFETY: the caller promises at least what `store` needs.
+        // SAFETY: the contract of `stream` includes that of `store`.
         unsafe { self.store(to) };
     }
 

@@ -1,14 +1,14 @@
-//! What the loops are written over: a register's worth of field elements, and a checksum that is folded along.
+//! The abstractions that the generic loops use: a vector of field elements, and a checksum that is folded in the same pass.
 //!
-//! Every function is unsafe for one reason at least: its instructions must exist.
+//! All functions are unsafe, at least because they require CPU support.
 
 use tenfour_types::limits::{DATA_SHARDS, PARITY_SHARDS};
 
-/// A register's worth of field elements.
+/// A SIMD register of field elements.
 pub(in crate::kernel) trait Vector: Copy {
     /// Bytes in a vector; divides 64.
     const BYTES: usize;
-    /// A constant, prepared to multiply with.
+    /// A constant in the form that `multiply` needs.
     type Factor: Copy;
 
     /// # Safety
@@ -26,9 +26,9 @@ pub(in crate::kernel) trait Vector: Copy {
     /// # Safety
     /// The instruction set exists, and `BYTES` bytes at `to` are writable.
     unsafe fn store(self, to: *mut u8);
-    /// Around the cache.
+    /// Non-temporal store.
     /// # Safety
-    /// As [`Vector::store`], and `to` is a multiple of `BYTES`.
+    /// As for [`Vector::store`], and `to` must be aligned to `BYTES`.
     unsafe fn stream(self, to: *mut u8);
     /// Orders streamed stores before later ones.
     /// # Safety
@@ -36,25 +36,25 @@ pub(in crate::kernel) trait Vector: Copy {
     unsafe fn fence();
 }
 
-/// A checksum of one stream, folded vector by vector while the loops have them in registers.
+/// A checksum of one stream, folded one vector at a time while the data is in registers.
 pub(in crate::kernel) trait Checksum<V: Vector>: Copy {
-    /// What was folded so far.
+    /// The running state.
     type State: Copy;
-    /// Whether folding keeps the processor from coming far enough ahead by itself.
+    /// Whether folding keeps the processor from running far enough ahead, so that software prefetching is needed.
     const NEEDS_PREFETCH: bool = true;
 
-    /// The constants.
+    /// Prepares the folding constants.
     /// # Safety
     /// The instruction set exists.
     unsafe fn new() -> Self;
-    /// Of no bytes yet.
+    /// Returns the initial state.
     /// # Safety
     /// The instruction set exists.
     unsafe fn start(self) -> Self::State;
     /// # Safety
     /// The instruction set exists.
     unsafe fn fold(self, state: Self::State, next: V) -> Self::State;
-    /// The checksum of what was folded, at least one vector.
+    /// Returns the checksum. At least one vector must have been folded.
     /// # Safety
     /// The instruction set exists.
     unsafe fn finish(self, state: Self::State) -> u64;
@@ -105,8 +105,7 @@ pub(super) unsafe fn load_all<V: Vector>(
 }
 
 /// # Safety
-/// The instruction set exists, and `V::BYTES` bytes at `offset` from each of the first `ROWS_PER_PAGE` pointers are writable; with `STREAM`
-/// those places are multiples of `V::BYTES`.
+/// The instruction set exists, and `V::BYTES` bytes at `offset` from each of the first `ROWS` pointers are writable. With `STREAM`, those addresses must be aligned to `V::BYTES`.
 #[inline(always)]
 pub(super) unsafe fn store_all<V: Vector, const ROWS: usize, const STREAM: bool>(
     values: &[V; ROWS],

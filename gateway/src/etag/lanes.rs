@@ -1,15 +1,10 @@
-//! Threads that compute the MD5 of many streams side by side.
+//! Threads that compute the MD5 of many streams at once, in SIMD lanes.
 //!
-//! A vector takes hardly longer for 16 streams than for one, so the CPU that an MD5 costs depends on how many are hashed together.
-//! Nobody waits for a hash while the stripe is still written to the nodes, so what is handed over is *left lying* until one of these
-//! holds: somebody waits for one of the runs; as many lie there as there are lanes; or every stream that is open has something
-//! there, so that waiting would bring nobody else (an only stream is hashed at once). Then all that lie there are hashed on
-//! together, and looked at again after every [`SLICE_BYTES`].
+//! Hashing 16 streams takes hardly longer than hashing one, so the CPU cost depends on the batch size. A hash is not needed while its stripe is still being written to the nodes, so submitted runs stay queued until a caller awaits one, enough are queued to fill all lanes, or every open stream has one queued (so a sole stream is hashed at once). The queued runs are then hashed together, and the batch is re-formed after every [`SLICE_BYTES`].
 //!
-//! Not here, on purpose: a limit of its own on what lies there. A piece is registered memory, which is bounded, and of which a
-//! request holds a few stripes.
+//! The queue needs no limit of its own: chunks live in registered memory, which is bounded, and a request holds only a few stripes of it.
 //!
-//! Invariant: a stream's runs are hashed in the order of their numbers, each once, and a piece is held until its bytes are hashed.
+//! Invariant: a stream's runs are hashed exactly once, in order of their numbers, and a chunk is held until its bytes are hashed.
 
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
@@ -21,14 +16,14 @@ use tenfour_erasure::{Md5, Md5Lanes, crc64, crc64_combine};
 use tenfour_ops::counters::Counters;
 use tokio::sync::oneshot;
 
-/// A stream advances by so much before it is looked at again who else has come.
+/// Bytes hashed per stream before the batch is re-formed to include newly queued streams.
 const SLICE_BYTES: usize = 64 << 10;
 const BLOCK_BYTES: usize = 64;
-/// Processors for each thread: the gain is in the lanes, and one thread with full lanes hashes what several fan-outs send.
+/// CPUs per hashing thread. The speedup comes from the lanes: one thread with full lanes keeps up with several fan-outs.
 const PROCESSORS_PER_THREAD: usize = 4;
 const THREADS_MAX: usize = 8;
 
-/// The threads; they end when this is dropped.
+/// The pool of hashing threads. Dropping it stops them.
 pub(crate) struct Md5Threads<P> {
     shared: Arc<Shared<P>>,
     threads: Vec<JoinHandle<()>>,
@@ -38,47 +33,46 @@ struct Shared<P> {
     lanes: Md5Lanes,
     counters: Arc<Counters>,
     table: Mutex<Table<P>>,
-    /// Something may be worth running.
+    /// Signalled when a batch may be due.
     work: Condvar,
 }
 
 struct Table<P> {
     streams: HashMap<u64, StreamState<P>>,
-    /// Streams whose next run lies there, those first for which somebody waits: (nobody waits, stream).
+    /// Streams whose next run is queued, as `(is not awaited, stream id)`, so that awaited streams sort first.
     ready: BTreeSet<(bool, u64)>,
-    /// Streams that a thread has now.
+    /// Number of streams that are being hashed.
     running: usize,
     next_id: u64,
     stopped: bool,
 }
 
-/// What a stream has come to.
+/// A stream's running checksums.
 struct Checksums {
     md5: Md5,
-    /// Its CRC-64/NVME, if that is wanted.
+    /// The CRC-64/NVME, if requested.
     crc64: Option<u64>,
 }
 
-/// An open stream.
 struct StreamState<P> {
-    /// None while a thread has them.
+    /// `None` while a thread is hashing the stream.
     sums: Option<Checksums>,
-    /// By number.
+    /// Queued runs, by number.
     runs: BTreeMap<usize, Run<P>>,
-    /// So many runs are hashed.
+    /// Number of runs hashed so far.
     hashed_runs: usize,
-    /// Somebody waits for the runs below this.
+    /// Runs with a number below this are being awaited.
     awaited_runs: usize,
 }
 
 struct Run<P> {
     chunks: VecDeque<P>,
-    /// Of the first piece, so many bytes are hashed.
+    /// Bytes of the first chunk that are already hashed.
     offset: usize,
     done: oneshot::Sender<()>,
 }
 
-/// A stream that a thread has.
+/// A stream that a thread has taken for hashing.
 struct ActiveStream<P> {
     stream: u64,
     sums: Checksums,
@@ -108,7 +102,7 @@ impl<P: AsRef<[u8]> + Send + 'static> Md5Threads<P> {
         Ok(started)
     }
 
-    /// A new stream, of no bytes yet. Beside the MD5 of an only stream, the CRC-64/NVME costs next to nothing.
+    /// Opens an empty stream. When a stream is hashed alone, the CRC-64/NVME is computed with the MD5 at almost no extra cost.
     pub(crate) fn open(&self, with_crc64: bool) -> Stream<P> {
         let mut table = self.shared.table.lock();
         let id = table.next_id;
@@ -125,13 +119,13 @@ impl<P> Drop for Md5Threads<P> {
         self.shared.table.lock().stopped = true;
         self.shared.work.notify_all();
         for thread in self.threads.drain(..) {
-            // One that panicked has said so.
+            // A thread that panicked has already reported it.
             let _ = thread.join();
         }
     }
 }
 
-/// One object's bytes on their way through the MD5. When it is dropped, what was not begun of it is not hashed.
+/// The MD5 computation of one object. Dropping it discards the runs that are still queued.
 pub(crate) struct Stream<P> {
     shared: Arc<Shared<P>>,
     id: u64,
@@ -142,7 +136,7 @@ impl<P> Stream<P> {
         RunSubmitter { shared: self.shared.clone(), stream: self.id }
     }
 
-    /// The MD5 of all runs, and their CRC-64/NVME if it is wanted; `None` when one was not waited for.
+    /// Returns the MD5 of all runs, and their CRC-64/NVME if requested. Returns `None` if a run has not been hashed yet.
     pub(crate) fn finish(self) -> Option<([u8; 16], Option<u64>)> {
         let state = self.shared.table.lock().remove(self.id)?;
         let Checksums { md5, crc64 } = state.sums.filter(|_| state.runs.is_empty())?;
@@ -154,14 +148,14 @@ impl<P> Drop for Stream<P> {
     fn drop(&mut self) {
         let mut table = self.shared.table.lock();
         let removed = table.remove(self.id);
-        // Those that are left may have waited for this one only.
+        // The remaining streams may have been waiting only for this one.
         self.shared.wake_for(&table);
         drop(table);
         drop(removed);
     }
 }
 
-/// Hands a stream's runs over.
+/// Submits runs to a stream.
 pub(crate) struct RunSubmitter<P> {
     shared: Arc<Shared<P>>,
     stream: u64,
@@ -174,12 +168,12 @@ impl<P> Clone for RunSubmitter<P> {
 }
 
 impl<P> RunSubmitter<P> {
-    /// How many streams are open, this one among them.
+    /// Returns the number of open streams, including this one.
     pub(crate) fn streams(&self) -> usize {
         self.shared.table.lock().streams.len().max(1)
     }
 
-    /// Run `number` of the stream, from 0: each once, in any order.
+    /// Queues run `number`, counted from 0. Each run must be submitted once, in any order.
     pub(crate) fn submit(&self, number: usize, chunks: impl IntoIterator<Item = P>) -> PendingHash<P> {
         let (done, receiver) = oneshot::channel();
         let mut table = self.shared.table.lock();
@@ -192,7 +186,7 @@ impl<P> RunSubmitter<P> {
     }
 }
 
-/// A run that was handed over.
+/// Handle to a submitted run.
 pub(crate) struct PendingHash<P> {
     shared: Arc<Shared<P>>,
     stream: u64,
@@ -201,7 +195,7 @@ pub(crate) struct PendingHash<P> {
 }
 
 impl<P> PendingHash<P> {
-    /// Waits until it is hashed, and the stream's runs before it; false when it never will be.
+    /// Waits until this run and all earlier ones are hashed. Returns false if that will never happen.
     pub(crate) async fn done(mut self) -> bool {
         match self.done.try_recv() {
             Ok(()) => return true,
@@ -218,7 +212,7 @@ impl<P> PendingHash<P> {
 }
 
 impl<P> Table<P> {
-    /// Whether the stream's next run lies there, as [`Table::ready`] says it.
+    /// Updates the stream's entry in [`Table::ready`].
     fn update_ready(&mut self, stream: u64) {
         let Some(state) = self.streams.get(&stream) else { return };
         self.ready.remove(&(true, stream));
@@ -241,13 +235,13 @@ impl<P> Table<P> {
         self.streams.remove(&stream)
     }
 
-    /// Whether what lies there is to be hashed now.
+    /// Returns whether the queued runs should be hashed now.
     fn is_due(&self, lanes: usize) -> bool {
         let Some((not_awaited, _)) = self.ready.first() else { return false };
         !not_awaited || self.ready.len() >= lanes || self.ready.len() + self.running == self.streams.len()
     }
 
-    /// As many streams as there are lanes, those first for which somebody waits.
+    /// Takes up to `lanes` ready streams, awaited ones first.
     fn take_ready(&mut self, lanes: usize) -> Vec<ActiveStream<P>> {
         let mut active = Vec::with_capacity(lanes);
         while active.len() < lanes
@@ -264,12 +258,12 @@ impl<P> Table<P> {
         active
     }
 
-    /// Gives them back, further on: whom to tell that a run is hashed.
+    /// Returns streams to the table after hashing. Yields the completion senders of the runs that finished.
     fn put_back(&mut self, active: Vec<ActiveStream<P>>) -> Vec<oneshot::Sender<()>> {
         let mut hashed = Vec::new();
         self.running -= active.len();
         for ActiveStream { stream, sums, run } in active {
-            // It may have been dropped meanwhile.
+            // The stream may have been dropped in the meantime.
             let Some(state) = self.streams.get_mut(&stream) else { continue };
             state.sums = Some(sums);
             if run.chunks.is_empty() {
@@ -301,15 +295,15 @@ impl<P: AsRef<[u8]>> Shared<P> {
                 continue;
             }
             let mut active = table.take_ready(self.lanes.lanes());
-            // There may be enough for another thread.
+            // Enough streams may be left for another thread.
             self.wake_for(&table);
             MutexGuard::unlocked(&mut table, || self.hash_slice(&mut active));
             let hashed = table.put_back(active);
             if !hashed.is_empty() {
-                // Not before the table is free: whoever waited wants it at once.
+                // Release the lock before notifying, because the waiters will take it at once.
                 MutexGuard::unlocked(&mut table, || {
                     for done in hashed {
-                        // Who waited may be gone.
+                        // The waiter may have been dropped.
                         let _ = done.send(());
                     }
                 });
@@ -317,7 +311,7 @@ impl<P: AsRef<[u8]>> Shared<P> {
         }
     }
 
-    /// Hashes each of them on by [`SLICE_BYTES`], or as far as one of the runs goes.
+    /// Advances each stream by [`SLICE_BYTES`], or until one of the runs ends.
     fn hash_slice(&self, active: &mut [ActiveStream<P>]) {
         let started = Instant::now();
         let (mut bytes, mut steps) = (0, 0);
@@ -331,8 +325,7 @@ impl<P: AsRef<[u8]>> Shared<P> {
         self.counters.hash_step_bytes.fetch_add(steps as u64, Ordering::Relaxed);
     }
 
-    /// From each as many whole blocks as all have in one piece; of a piece that has less than a block, the rest. How far each went,
-    /// and how many bytes that were.
+    /// Hashes as many whole blocks as all streams have in their current chunks. A chunk with less than a block left is hashed to its end. Returns the step size and the total bytes hashed.
     fn step(&self, active: &mut [ActiveStream<P>], max_bytes: usize) -> (usize, usize) {
         let blocks = active
             .iter()
@@ -356,18 +349,18 @@ impl<P: AsRef<[u8]>> Shared<P> {
 }
 
 impl<P: AsRef<[u8]>> Run<P> {
-    /// What is left of the first piece.
+    /// Returns the unhashed part of the first chunk.
     fn remaining(&self) -> &[u8] {
         self.chunks.front().and_then(|chunk| chunk.as_ref().get(self.offset..)).unwrap_or_default()
     }
 
-    /// So many bytes of it, or all.
+    /// Returns up to `bytes` unhashed bytes of the first chunk.
     fn next(&self, bytes: usize) -> &[u8] {
         let rest = self.remaining();
         rest.get(..bytes).unwrap_or(rest)
     }
 
-    /// So many bytes of the first piece are hashed, or all that it had: how many these were.
+    /// Marks up to `bytes` bytes of the first chunk as hashed, and returns the actual count.
     fn advance(&mut self, bytes: usize) -> usize {
         let left = self.remaining().len();
         if bytes < left {

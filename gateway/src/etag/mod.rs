@@ -1,14 +1,10 @@
-//! The ETag of an object or part, made while its stripes are written: MD5, which clients expect, or a digest of what is computed
-//! anyway.
+//! Computes the ETag of an object or part while its stripes are written: either the MD5 that clients expect, or a digest of the block checksums.
 //!
-//! Every MD5 of more than a little is left to threads of their own, which hash many requests side by side ([`lanes`]); it reads
-//! the stripe in the memory that it is sent from, and needs to be known only before the commit. The CRC-64/NVME of the whole comes out of
-//! the encoder's sums, beside it.
+//! Except for small objects, the MD5 runs on dedicated threads that hash many requests at once ([`lanes`]). They read each stripe from its send buffer, and the result is not needed until the commit. The object's CRC-64/NVME is derived from the encoder's block checksums.
 //!
-//! Of an object that is encrypted, all of that is made of its own bytes, before they are ([`plain`]).
+//! For encrypted objects, all digests are computed over the plaintext ([`plain`]).
 //!
-//! Invariant: an ETag that is not an MD5 ends in `-1`, which clients know from objects uploaded in parts: they do not compare it. A random one
-//! looks like an MD5, since clients know by other headers that it is none.
+//! Invariant: a fast ETag ends in `-1`, like a multipart ETag, so that clients do not compare it with an MD5. A random ETag looks like an MD5, because other headers tell clients that it is not one.
 
 mod lanes;
 mod plain;
@@ -25,41 +21,39 @@ use tenfour_rdma::Frozen;
 use tenfour_types::ETag;
 use tenfour_types::limits::DATA_SHARDS;
 
-/// What the digest is of that is no MD5: bytes 0 to 15 of BLAKE3, in key-derivation mode, over the object's size and the CRC-64/NVME
-/// of each block of each data shard, in the order of the bytes.
+/// BLAKE3 key-derivation context for fast ETags. The ETag is the first 16 bytes of the hash of the object's size and the CRC-64/NVME of each data shard block, in data order.
 const FAST_CONTEXT: &str = "tenfour etag of block checksums v1";
 
-/// What ETags are.
+/// How ETags are computed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum EtagKind {
-    /// The MD5 of the bytes.
+    /// The MD5 of the object's data.
     #[default]
     Md5,
-    /// A digest of the stripes' block checksums, for clients that do not take an ETag for an MD5: it costs nothing.
+    /// A digest of the stripes' block checksums. Costs almost nothing, but requires clients that do not treat the ETag as an MD5.
     Fast,
 }
 
-/// Makes the ETags of a gateway.
+/// Creates ETag hashers, and owns the gateway's MD5 threads.
 pub(crate) struct EtagFactory {
     kind: EtagKind,
     lanes: lanes::Md5Threads<Chunk>,
 }
 
-/// What is asked of the ETag of one object.
+/// The digests to compute for one object.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct EtagOptions {
-    /// Its MD5 is to be known, whatever the ETag is.
+    /// Compute the MD5 even if the ETag does not need it.
     pub(crate) md5: bool,
-    /// Its CRC-64/NVME is to be known.
+    /// Compute the CRC-64/NVME.
     pub(crate) crc64: bool,
-    /// The ETag is to tell nothing of the bytes.
+    /// Use a random ETag, which reveals nothing about the data.
     pub(crate) is_random: bool,
-    /// They are to be encrypted, so that the encoder does not see them.
+    /// The data is encrypted, so the encoder does not see the plaintext.
     pub(crate) is_encrypted: bool,
 }
 
 impl EtagOptions {
-    /// Of these bytes.
     pub(crate) fn for_source(source: &dyn Source) -> Self {
         Self {
             md5: source.wants_md5(),
@@ -70,11 +64,11 @@ impl EtagOptions {
     }
 }
 
-/// Bytes to be hashed.
+/// A buffer to be hashed.
 pub(crate) enum Chunk {
-    /// In the stripe that they are sent from.
+    /// Data in a stripe's send buffer.
     Stripe(Frozen),
-    /// Before they are encrypted.
+    /// Plaintext of an encrypted object.
     Plain(PooledBuffer),
 }
 
@@ -87,21 +81,21 @@ impl AsRef<[u8]> for Chunk {
     }
 }
 
-/// Makes one, of bytes that come stripe by stripe.
+/// Computes one object's ETag incrementally, stripe by stripe.
 pub(crate) struct EtagHasher {
-    /// The CRC-64/NVME of the bytes so far; `None` when nobody wants it, or it is computed beside the MD5.
+    /// Running CRC-64/NVME. `None` if it is not needed, or is computed together with the MD5.
     crc64: Option<u64>,
     fast: Option<Box<blake3::Hasher>>,
-    /// `None` when nobody wants it.
+    /// `None` if no MD5 is needed.
     md5: Option<lanes::Stream<Chunk>>,
     is_random: bool,
     plain: PlaintextQueue,
 }
 
-/// The bytes of one stripe on their way through the MD5.
+/// Handle to one stripe's queued MD5 work.
 pub(crate) type PendingHash = lanes::PendingHash<Chunk>;
 
-/// The thread that was to hash has ended: a bug, since it does not.
+/// The hashing thread has exited, which indicates a bug.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("failed to compute the MD5: the hashing thread has exited")]
 pub(crate) struct HashError;
@@ -111,7 +105,7 @@ impl EtagFactory {
         Ok(Self { kind, lanes: lanes::Md5Threads::start(counters)? })
     }
 
-    /// Of `bytes` bytes.
+    /// Starts hashing an object of `bytes` bytes.
     pub(crate) fn begin(&self, bytes: u64, options: EtagOptions) -> EtagHasher {
         let EtagOptions { md5, crc64, is_random, is_encrypted } = options;
         let is_fast = self.kind == EtagKind::Fast && !is_random;
@@ -128,7 +122,7 @@ impl EtagFactory {
         }
     }
 
-    /// Of an object that is here whole: the same as in a stripe of its own.
+    /// Computes the digests of a fully buffered object. The result is the same as if it had a stripe of its own.
     pub(crate) fn digest_bytes(
         &self,
         bytes: &[u8],
@@ -157,7 +151,7 @@ impl EtagFactory {
 }
 
 impl EtagHasher {
-    /// The next stripe: what is done at once. Who takes over what is left to others.
+    /// Adds the next stripe's block checksums. If an MD5 is needed, returns a submitter with which to queue the stripe for it.
     pub(crate) fn add_stripe(&mut self, stripe: &EncodedStripe) -> Option<StripeSubmitter> {
         self.crc64 = self.crc64.map(|before| stripe.object_crc64(before));
         if let Some(hasher) = &mut self.fast {
@@ -168,7 +162,7 @@ impl EtagHasher {
         self.submitter()
     }
 
-    /// The next package of an object that is encrypted, as it was before. Waits while too many are not hashed.
+    /// Adds the plaintext of an encrypted object's next package. Waits while too many packages are queued for hashing.
     pub(crate) async fn add_plaintext(&mut self, package: PooledBuffer) -> Result<(), HashError> {
         if self.crc64.is_some() || self.fast.is_some() {
             let sum = crc64(package.filled());
@@ -187,7 +181,7 @@ impl EtagHasher {
         self.md5.as_ref().map(|stream| StripeSubmitter(stream.submitter()))
     }
 
-    /// When every stripe was hashed.
+    /// Returns the digests. All submitted stripes must have been hashed.
     pub(crate) async fn finish(mut self) -> Result<ComputedDigests, HashError> {
         if let Some(submitter) = self.submitter() {
             self.plain.finish(&submitter).await?;
@@ -221,7 +215,7 @@ fn fast_etag(hasher: &blake3::Hasher) -> ETag {
     ETag { md5: digest, parts: Some(1) }
 }
 
-/// Of at most one stripe's bytes: each data shard is padded with zeros, as it is when it is stored.
+/// Computes the fast ETag of at most one stripe of data. Data shards are zero-padded, as they are when stored.
 fn fast_etag_of_bytes(bytes: &[u8]) -> ETag {
     let mut hasher = fast_hasher(bytes.len() as u64);
     if let Some(geometry) = StripeGeometry::new(bytes.len()) {
@@ -236,12 +230,12 @@ fn fast_etag_of_bytes(bytes: &[u8]) -> ETag {
     fast_etag(&hasher)
 }
 
-/// Takes the stripes of one object over.
+/// Submits one object's stripes to the MD5 threads.
 #[derive(Clone)]
 pub(crate) struct StripeSubmitter(lanes::RunSubmitter<Chunk>);
 
 impl StripeSubmitter {
-    /// Stripe `number` of the object, from 0: each once, in any order.
+    /// Queues stripe `number`, counted from 0. Each stripe must be submitted once, in any order.
     pub(crate) fn submit(&self, number: usize, stripe: &AddressedStripe) -> PendingHash {
         self.0.submit(number, stripe.object_chunks().map(Chunk::Stripe))
     }

@@ -1,32 +1,29 @@
-//! The bytes of an object that is encrypted, on their way through the MD5: they lie in no stripe, so they are held in memory of their own until
-//! they are hashed.
+//! Queues the plaintext of encrypted objects for the MD5. Stripes contain only ciphertext, so the plaintext is kept in separate buffers until it is hashed.
 //!
-//! Invariant: a request holds no more than [`PENDING_RUNS_PER_STREAM`] runs and the one that is being filled, however many clients are slow: 1.5 MiB. Only where there are
-//! fewer than eight requests, they share [`PENDING_RUNS_TOTAL`] runs: 8 MiB.
+//! Invariant: however many clients are slow, a request holds at most [`PENDING_RUNS_PER_STREAM`] runs plus the one being filled (1.5 MiB). With fewer than eight requests, they share [`PENDING_RUNS_TOTAL`] runs (8 MiB) instead.
 
 use super::{Chunk, HashError, PendingHash, StripeSubmitter};
 use crate::memory::buffer_pool::PooledBuffer;
 use std::collections::VecDeque;
 
-/// Packages that are handed over together: about 512 KiB.
+/// Packages per run: about 512 KiB.
 const RUN_PACKAGES: usize = 8;
-/// Whoever has more runs there waits until half of them are left, which keep the MD5 busy while the next are received: each wait costs both processors
-/// a switch, and has the client begin anew.
+/// A request with more pending runs waits until half are left, which keep the MD5 busy while more data is received. Waits are batched because each costs two context switches and stalls the client.
 const PENDING_RUNS_PER_STREAM: usize = 2;
-/// So many may lie there where few objects are hashed, all requests together.
+/// Pending runs shared by all requests, when only a few objects are being hashed.
 const PENDING_RUNS_TOTAL: usize = 16;
 
-/// Packages of one object.
+/// One object's plaintext packages that await hashing.
 #[derive(Default)]
 pub(super) struct PlaintextQueue {
     run: Vec<Chunk>,
-    /// How many were handed over.
+    /// Number of runs submitted so far.
     runs: usize,
     pending: VecDeque<PendingHash>,
 }
 
 impl PlaintextQueue {
-    /// The next package.
+    /// Queues the next package, and waits if too many runs are pending.
     pub(super) async fn hash(
         &mut self,
         package: PooledBuffer,
@@ -43,7 +40,7 @@ impl PlaintextQueue {
         Ok(())
     }
 
-    /// Waits until all are hashed.
+    /// Submits the last run, and waits until all packages are hashed.
     pub(super) async fn finish(&mut self, submitter: &StripeSubmitter) -> Result<(), HashError> {
         if !self.run.is_empty() {
             self.submit_run(submitter);
@@ -56,7 +53,7 @@ impl PlaintextQueue {
         self.runs += 1;
     }
 
-    /// Until no more than so many runs are left. They are hashed in their order, so the last of the others is the only one to wait for.
+    /// Waits until at most `max_pending` runs are pending. Runs are hashed in order, so awaiting the last excess run is enough.
     async fn wait(&mut self, max_pending: usize) -> Result<(), HashError> {
         let Some(last) = self.pending.drain(..self.pending.len().saturating_sub(max_pending)).next_back()
         else {
@@ -65,7 +62,7 @@ impl PlaintextQueue {
         last.done().await.then_some(()).ok_or(HashError)
     }
 
-    /// Packages that may not be hashed yet.
+    /// Returns an upper bound on the number of packages not yet hashed.
     #[cfg(test)]
     pub(super) fn pending_packages(&self) -> usize {
         self.pending.len() * RUN_PACKAGES + self.run.len()

@@ -1,8 +1,6 @@
-//! Which targets a stripe cannot have now, and how far that may narrow it.
+//! Determines which targets are unavailable for a stripe, and how far that may narrow its spread.
 //!
-//! A stripe goes to as many nodes as there are. Nodes that are away, late or failing leave it fewer, and it is written all the same. Disks that are full
-//! leave it fewer too, but no fewer than it takes to survive what [`Tolerance::floor`] says: objects that the next lost node or disk would take with it are
-//! refused, not acknowledged. A backup of the metadata is taken wherever there is room: a narrow one is better than none.
+//! A stripe is spread over as many nodes as possible. If nodes are down, slow or failing, it is written to fewer. Full disks may narrow it too, but not below [`Tolerance::floor`]: a write that the next node or disk loss would destroy is rejected rather than acknowledged. Metadata backups are exempt, because a narrow backup is better than none.
 
 use super::FanoutError;
 use crate::nodes::{HealthView, Nodes, RejectReason};
@@ -11,15 +9,15 @@ use tenfour_placement::{ClusterMap, Tolerance};
 use tenfour_types::limits::TOTAL_SHARDS;
 use tenfour_types::{MetaGroupId, NodeId, StripeId, TargetId};
 
-/// Full disks that are named in one message.
+/// Maximum number of full disks listed in an error message.
 const LISTED_DISKS_MAX: usize = 8;
 
-/// The targets that are not worth asking now.
+/// The targets that a write should currently avoid.
 pub(super) struct UnavailableTargets<'a> {
     map: &'a ClusterMap,
     rejecting: BTreeMap<TargetId, RejectReason>,
     view: HealthView,
-    /// Those that are late or refuse for another reason than that they are full count as well.
+    /// Also avoid targets that are slow, or that reject writes for a reason other than being full.
     strict: bool,
     /// Upper bound of [`Self::min_tolerance`].
     min_tolerance_cap: Tolerance,
@@ -42,7 +40,7 @@ impl<'a> UnavailableTargets<'a> {
         Self { map, rejecting: nodes.rejecting_targets(), view, strict, min_tolerance_cap }
     }
 
-    /// Asks for no more than this. A node that is silent for a moment is no reason to refuse, once it is back, what was begun without it.
+    /// Caps the required tolerance, so that a write that started while a node was briefly silent is not rejected when the node returns.
     pub(super) fn cap_tolerance(mut self, min_tolerance: Tolerance) -> Self {
         self.min_tolerance_cap = self.min_tolerance_cap.lowest(min_tolerance);
         self
@@ -67,7 +65,7 @@ impl<'a> UnavailableTargets<'a> {
         }
     }
 
-    /// Whether some disk is full, as far as this gateway knows.
+    /// Returns whether this gateway knows of any full disk.
     pub(super) fn any_full(&self) -> bool {
         self.rejecting.values().any(|reason| *reason == RejectReason::Full)
     }
@@ -76,8 +74,7 @@ impl<'a> UnavailableTargets<'a> {
         self.rejecting.get(&target) == Some(&RejectReason::Out)
     }
 
-    /// The losses that the stripe has to survive if disks are full. A slow disk on a responsive node does not lower this: shards whose
-    /// own disk is full cannot move back, so the stripe would stay narrow.
+    /// Returns the losses that the stripe must survive when disks are full. A slow disk on a responsive node does not lower this: shards whose home disk is full cannot move back, so the stripe would stay narrow.
     pub(super) fn min_tolerance(&self) -> Tolerance {
         let mut disks = self.disks_per_node(|target| self.is_responsive(target));
         if disks.len() < Tolerance::NODES_FOR_ANY_FLOOR {
@@ -87,7 +84,7 @@ impl<'a> UnavailableTargets<'a> {
         Tolerance::for_layout(&disks.into_values().collect::<Vec<_>>()).floor().lowest(self.min_tolerance_cap)
     }
 
-    /// The most shards of the stripe that one disk may take.
+    /// Returns the maximum number of the stripe's shards on one disk.
     pub(super) fn shards_per_disk(&self) -> usize {
         if self.any_full() { self.min_tolerance().shards_per_disk() } else { TOTAL_SHARDS }
     }
@@ -113,7 +110,7 @@ impl<'a> UnavailableTargets<'a> {
         !self.any_full() || self.min_tolerance().fits(&with_space())
     }
 
-    /// Whether a stripe may be where these targets are; what is not decided yet is taken to be on a node of its own.
+    /// Returns whether these targets meet the minimum tolerance. Each undecided shard is assumed to get a node of its own.
     pub(super) fn allows(&self, targets: &[Option<TargetId>; TOTAL_SHARDS]) -> bool {
         if !self.any_full() {
             return true;
@@ -126,7 +123,7 @@ impl<'a> UnavailableTargets<'a> {
         Tolerance::for_shards(&shards).is_some_and(|tolerance| tolerance.covers(self.min_tolerance()))
     }
 
-    /// Says that too many disks are full, which ones, and what to do.
+    /// Builds the error for too many full disks, and lists them.
     pub(super) fn full_error(&self) -> FanoutError {
         let full: Vec<TargetId> = self.map.targets.keys().copied().filter(|id| self.is_full(*id)).collect();
         let name = |target: &TargetId| match self.map.node_of(*target) {
@@ -173,7 +170,7 @@ mod tests {
             strict: nodes < 7,
             min_tolerance_cap: Tolerance::MAX,
         };
-        // Nodes 0 to 5, and two of their disks that have room.
+        // Nodes 0 to 5, using two disks of each that have free space.
         let targets: Vec<_> =
             (0..14).map(|shard| Some(TargetId(3 * (shard % 6) + 1 + shard / 6 % 2))).collect();
         let targets = targets.try_into().unwrap();

@@ -1,4 +1,4 @@
-//! Before a fan-out: which placement group a stripe goes to, who stands in for absent targets, and staging slots for all 14 at once.
+//! Prepares a fan-out: chooses the stripe's placement group, picks substitutes for unavailable targets, and reserves all 14 staging slots at once.
 
 use super::FanoutError;
 use super::availability::UnavailableTargets;
@@ -13,30 +13,29 @@ use tenfour_types::limits::TOTAL_SHARDS;
 use tenfour_types::{GroupId, NodeId, ShardIndex, StripeId, TargetId};
 use tokio::time::{Instant, sleep, timeout};
 
-/// Placement groups looked at for one whose 14 nodes answer.
+/// Number of placement groups tried in search of one whose 14 nodes are responsive.
 const GROUPS_TRIED_MAX: u64 = 8;
-/// Those looked at while the ones whose nodes answer have disks that are fuller than the others.
+/// Number of groups tried when the fully responsive ones have disks that are fuller than others.
 const FULLER_GROUPS_TRIED_MAX: u64 = 64;
-/// When no placement can be had, one is looked for again every so often, for so long.
+/// Retry interval while no placement is available, for up to `PLACEMENT_TIMEOUT`.
 const PLACEMENT_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 const PLACEMENT_TIMEOUT: Duration = Duration::from_secs(2);
-/// Before another placement is looked for, since a node has just gone.
+/// Delay before choosing another placement after a node has become unavailable.
 const RESERVE_RETRY_DELAY: Duration = Duration::from_millis(1);
-/// While slots are waited for, the nodes' health is looked at not more often than this.
+/// Minimum interval between node health checks while waiting for staging slots.
 const HEALTH_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Everything that a stripe needs to be written at one moment.
+/// The placement and staging slots needed to post all shards of a stripe at once.
 pub(super) struct Reservation {
     pub(super) map: Arc<ClusterMap>,
     pub(super) placement: Placement,
-    /// The placement was taken since it survives these losses, as far as any disk is full.
+    /// The losses that the placement was required to survive. Only enforced while a disk is full.
     pub(super) min_tolerance: Tolerance,
-    /// None only where a node has fewer slots than shards to take.
+    /// One staging slot per shard. `None` only if a node has fewer slots than shards to store.
     pub(super) credits: Vec<Option<Credit>>,
 }
 
-/// A placement, and a staging slot for each of its shards, all taken at one moment. Slots that are long in coming are waited for
-/// while their nodes answer others; when one of the nodes is silent, another placement is taken.
+/// Chooses a placement, and acquires the staging slots for all its shards atomically. Keeps waiting for slots while their nodes are responsive; if one goes silent, chooses another placement.
 pub(super) async fn reserve(
     shared: &Shared,
     stripe: StripeId,
@@ -55,7 +54,7 @@ pub(super) async fn reserve(
     }
 }
 
-/// A placement group, and the targets that the shards go to first.
+/// A placement group, its home targets, and the targets that the shards are first written to.
 pub(super) struct Placement {
     pub(super) group: GroupId,
     pub(super) home: [TargetId; TOTAL_SHARDS],
@@ -63,9 +62,7 @@ pub(super) struct Placement {
 }
 
 impl Placement {
-    /// A placement whose 14 targets answer, if there is one; absent ones get substitutes at once. When hardly anybody answers,
-    /// those that are slow or refused something will have to do, and some may come back in a moment. With it, the losses that it had to
-    /// survive.
+    /// Chooses a placement, preferably one whose 14 targets are all responsive; unavailable targets get substitutes at once. If too few are healthy, falls back to slow or rejecting targets, and then retries briefly. Also returns the losses that the placement had to survive.
     async fn choose(
         shared: &Shared,
         stripe: StripeId,
@@ -96,8 +93,7 @@ impl Placement {
         }
     }
 
-    /// Of a few placement groups the one with the fewest targets absent, and among these one without targets that are fuller than the others.
-    /// No disk gets more than `per_disk` shards.
+    /// Samples a few placement groups, and picks the one with the fewest unavailable targets, breaking ties in favour of less full disks. No disk gets more than `per_disk` shards.
     fn best_candidate(
         map: &ClusterMap,
         is_absent: impl Fn(TargetId) -> bool,
@@ -152,7 +148,7 @@ impl Placement {
         Some(Self { group, home, initial })
     }
 
-    /// A staging slot for each shard, as far as their nodes have so many; `None` when a node went, or has fewer by now, or a target is late.
+    /// Acquires a staging slot for each shard, up to each node's slot count. Returns `None` if a node has disconnected or now has fewer slots, a target is slow, or the deadline has passed.
     async fn credits(
         &self,
         shared: &Shared,
@@ -165,7 +161,7 @@ impl Placement {
         for (target, has_slot) in self.initial.iter().zip(&mut has_slot) {
             let node = map.node_of(*target)?;
             let before = requested.iter().filter(|other| **other == node).count();
-            // Nearly always the first shard of its node, which has a slot if it has any.
+            // Usually this is the node's first shard, which needs no look-up of the slot count.
             *has_slot = before == 0 || before < credits.slots_of(node);
             if *has_slot {
                 requested.push(node);
@@ -192,7 +188,7 @@ impl Placement {
     }
 }
 
-/// Why no placement can be had.
+/// Explains why no placement is available.
 fn no_placement_reason(map: &ClusterMap) -> &'static str {
     if map.groups.is_empty() {
         return "no placement groups exist yet: once all nodes have registered, run `tenfour admin lay-groups`";
@@ -207,7 +203,7 @@ mod tests {
     use tenfour_placement::{Node, NodeState, Target, TargetState, free_capacity, plan};
     use tenfour_types::shard_service::TargetStatus;
 
-    /// Stores stripes until disks are full, and says how many there were with a shard on each of 14 nodes.
+    /// Places stripes until disks fill up, and returns how many were spread over 14 nodes.
     fn count_wide_stripes(map: &ClusterMap, capacity: impl Fn(TargetId) -> u64, tracks_fill: bool) -> u64 {
         let mut used: BTreeMap<TargetId, u64> = map.targets.keys().map(|target| (*target, 0)).collect();
         let mut fill = DiskFill::default();
@@ -246,7 +242,7 @@ mod tests {
             map.targets.insert(TargetId(id), Target { node: NodeId(id), weight: 1, state: TargetState::Up });
         }
         map.groups = plan(&map, 256);
-        // Both are one GiB to the placement groups.
+        // Both sizes have the same weight in the placement groups.
         let capacity = |target: TargetId| if target.0 < 10 { 1000 } else { 1900 };
         let free: Vec<u64> = map.targets.keys().map(|target| capacity(*target)).collect();
         let best = free_capacity(&free).widest_bytes / TOTAL_SHARDS as u64;

@@ -1,4 +1,4 @@
-//! In the middle of a fan-out: where a shard goes whose target failed, is late, or is full.
+//! Chooses substitutes during a fan-out, for shards whose target has failed, is slow or is full.
 
 use super::availability::UnavailableTargets;
 use super::{Fanout, FanoutError};
@@ -12,7 +12,7 @@ impl Fanout<'_> {
             .cap_tolerance(self.min_tolerance)
     }
 
-    /// Where a shard belongs by a newer map, the first time that it wants a target by it, if that one answers.
+    /// Returns the home target of a shard in `moved`, if that target is available. Each entry is used only once.
     pub(super) fn new_home(&mut self, index: ShardIndex) -> Option<TargetId> {
         let at = self.moved.iter().position(|moved| *moved == index)?;
         self.moved.swap_remove(at);
@@ -24,8 +24,7 @@ impl Fanout<'_> {
         Some(home)
     }
 
-    /// Another target for a shard, spread as widely as can be: the first of these that there is. One that answers and was not tried for this
-    /// shard; one that answers; one that may answer after a while. None where full disks leave the stripe too narrow.
+    /// Picks a substitute that keeps the stripe as widely spread as possible. Prefers a responsive target not yet tried for this shard, then any responsive target, then a slow one. Returns `None` if full disks would leave the stripe too narrow.
     pub(super) fn substitute(&self, index: ShardIndex) -> Option<TargetId> {
         let nodes = &self.shared.nodes;
         let late = UnavailableTargets::with_view(
@@ -57,14 +56,14 @@ impl Fanout<'_> {
         })
     }
 
-    /// How often a shard was written, but to targets that turned out to be full: of those each is asked once.
+    /// Counts the write attempts for a shard. Attempts on full targets are not counted, since each of those is tried only once.
     pub(super) fn attempt_count(&self, index: ShardIndex) -> usize {
         let rejecting = self.shared.nodes.rejecting_targets();
         let counts = |target| rejecting.get(&target) != Some(&RejectReason::Full);
         self.attempts.iter().filter(|attempt| attempt.index == index && counts(attempt.target)).count()
     }
 
-    /// Where the stripe's other shards are, or may come to be. What failed for another reason than that it is full has its node avoided.
+    /// Returns the targets that hold or may receive the stripe's other shards. Includes targets that failed for a reason other than being full, so that their nodes are avoided.
     fn other_shard_targets(&self, index: ShardIndex, unavailable: &UnavailableTargets<'_>) -> Vec<TargetId> {
         let is_open = |other: &ShardIndex| *other != index && self.durable[other.get()].is_none();
         let durable = self.durable.iter().flatten().map(|(target, _)| *target);
@@ -74,7 +73,7 @@ impl Fanout<'_> {
         durable.chain(standby).chain(pending.map(|attempt| attempt.target)).chain(failed).collect()
     }
 
-    /// Where the shards are, or are expected to be.
+    /// Returns each shard's durable or expected target.
     fn expected_targets(&self) -> [Option<TargetId>; TOTAL_SHARDS] {
         let mut targets = [None; TOTAL_SHARDS];
         for attempt in self.attempts.iter().filter(|attempt| !attempt.finished) {
@@ -87,7 +86,7 @@ impl Fanout<'_> {
         targets
     }
 
-    /// Where disks are full, shards that were late and written twice may have come to be on too few nodes or disks after all.
+    /// Checks the final spread. When disks are full, hedged writes may have left the stripe on too few nodes or disks.
     pub(super) fn check_spread(&self) -> Result<(), FanoutError> {
         if self.shared.nodes.rejecting_targets().is_empty() {
             return Ok(());

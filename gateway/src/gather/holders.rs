@@ -1,7 +1,6 @@
-//! Who is asked for a shard: the holders that the map names, those that answer, and not again those that had no good copy.
+//! Chooses the holder from which to fetch each shard: one that the map names, that is connected, and that has not already failed to supply a good copy.
 //!
-//! A node that is busy, or whose connection has just broken, has its shards all the same: when a stripe cannot do without them they are
-//! asked for again, for a moment, before the read is given up. One that is connected and late is waited for until the read's deadline.
+//! A node that is busy or has just disconnected still has its shards. If the stripe cannot be read without them, they are retried briefly before the read fails. A connected but slow node is awaited until the read's deadline.
 
 use super::{Gather, GatherError};
 use crate::nodes::NodeError;
@@ -13,12 +12,12 @@ use tenfour_types::shard_service::ShardError;
 use tenfour_types::{Epoch, Scaled, ShardIndex, TargetId};
 use tokio::time::{Instant, timeout, timeout_at};
 
-/// Shards that cannot be had now are looked for again for so long: connections that broke are back within a second.
+/// How long unavailable shards are retried. Broken connections are re-established within a second.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(3);
-/// The first and the longest pause before another look.
+/// Initial and maximum backoff between retries.
 const RETRY_BACKOFF_RANGE: [Duration; 2] = [Duration::from_millis(20), Duration::from_millis(320)];
 
-/// A holder that was asked for a shard in vain.
+/// A holder that failed to supply a shard.
 pub(super) struct FailedHolder {
     pub(super) index: ShardIndex,
     pub(super) target: TargetId,
@@ -26,7 +25,7 @@ pub(super) struct FailedHolder {
 }
 
 impl FailedHolder {
-    /// It has no good copy. Else it was busy, or the connection broke: it may be asked again.
+    /// Returns whether the holder has no good copy. Otherwise it was busy or disconnected, and may be retried.
     fn is_final(&self) -> bool {
         !matches!(
             self.reason,
@@ -35,7 +34,7 @@ impl FailedHolder {
     }
 }
 
-/// Looking again for what cannot be had: at once by the newest map, then after pauses, until it has taken too long.
+/// State of the retries for unavailable shards: first at once with a refreshed map, then with backoff until a deadline.
 #[derive(Default)]
 pub(super) struct RetryState {
     until: Option<Instant>,
@@ -43,7 +42,7 @@ pub(super) struct RetryState {
 }
 
 impl Gather {
-    /// Which shards can be asked for at all, and which of those are late already.
+    /// Updates which shards have a usable holder, and which of those are already late.
     pub(super) fn refresh_holders(&mut self) {
         for index in ShardIndex::all() {
             let holder = self.holder(index);
@@ -53,7 +52,7 @@ impl Gather {
         }
     }
 
-    /// The target to ask for a shard next, and whether it is ready.
+    /// Returns the next target to fetch a shard from, and whether it is ready.
     pub(super) fn holder(&self, index: ShardIndex) -> Option<(TargetId, bool)> {
         if self.excluded_parity.contains(&index) {
             return None;
@@ -65,13 +64,13 @@ impl Gather {
         })
     }
 
-    /// The home of a shard that is not where its override says: repair has brought it there since the row was read.
+    /// Returns the shard's home if its override target has no copy: repair may have moved it home since the row was read.
     fn repaired_home(&self, index: ShardIndex) -> Option<TargetId> {
         self.row.override_for(index).filter(|override_target| self.lacks_copy(index, *override_target))?;
         self.map.home(&self.row, index)
     }
 
-    /// Whether the target has said that it has no good copy.
+    /// Returns whether the target has reported that it has no good copy.
     fn lacks_copy(&self, index: ShardIndex, target: TargetId) -> bool {
         self.failed_holders
             .iter()
@@ -82,14 +81,13 @@ impl Gather {
         self.failed_holders.iter().any(|failed| (failed.index, failed.target) == (index, target))
     }
 
-    /// Whether repair has yet to bring the shards of this slot to where they belong, or may have done so since the row was read: they
-    /// need not be there.
+    /// Returns whether repair has yet to move this shard home, or may have done so since the row was read. A missing copy is expected in that case.
     fn is_moving(&self, index: ShardIndex) -> bool {
         self.row.override_for(index).is_some()
             || self.map.row(self.row.group).is_some_and(|row| !row.slot(index).sources.is_empty())
     }
 
-    /// Whether a shard that cannot be asked for may be there in a moment: on a node that lives, as far as the map knows.
+    /// Returns whether an unavailable shard may soon be available, because the map shows one of its holders as up.
     fn may_come_back(&self, index: ShardIndex) -> bool {
         if self.excluded_parity.contains(&index) {
             return false;
@@ -101,7 +99,7 @@ impl Gather {
         })
     }
 
-    /// Looks again who has what; false when that has been done for long enough, or nothing can come of it.
+    /// Prepares a retry by re-evaluating the holders. Returns false if the retry timeout has passed, or too few shards can become available.
     pub(super) async fn retry_holders(&mut self) -> bool {
         let until = (Instant::now() + RETRY_TIMEOUT.scaled()).min(self.deadline());
         let until = *self.retry.until.get_or_insert(until);
@@ -117,7 +115,7 @@ impl Gather {
             if reachable_shards < DATA_SHARDS || Instant::now() >= until {
                 return false;
             }
-            // What comes meanwhile may be enough. A refusal does not end the pause: who is busy would be asked again at once, and refuse again.
+            // Responses that arrive during the backoff may be enough. A rejection does not end the backoff, because a busy node would be retried at once and reject again.
             let (inbox, retry_at) = (self.inbox.clone(), Instant::now() + backoff);
             while self.next_fetches().is_none()
                 && let Ok(responses) = timeout_at(retry_at, inbox.take(1)).await
@@ -134,21 +132,19 @@ impl Gather {
         true
     }
 
-    /// Who was busy or not connected may be asked again. Also while late shards are waited for: those may never come, where a link has gone silent, and the
-    /// others may be had again.
+    /// Makes busy and disconnected holders eligible again. Also called while waiting for late shards, which may never arrive over a silent link, whereas the others may have recovered.
     pub(super) fn recheck_connections(&mut self) {
         self.view = self.shared.nodes.view_for_reading();
         self.failed_holders.retain(FailedHolder::is_final);
         self.refresh_holders();
     }
 
-    /// Between two such looks.
+    /// Returns the maximum interval between retries.
     pub(super) fn max_backoff() -> Duration {
         RETRY_BACKOFF_RANGE[1].scaled()
     }
 
-    /// A shard is no longer where the map of an epoch says: a newer one says where it is. Not waited for longer than for a shard: this one
-    /// can be computed from others.
+    /// Fetches a newer map after a node reported that a shard has moved since `stale_epoch`. Waits no longer than the hedge delay, since the shard can be reconstructed instead.
     pub(super) async fn refresh_map(&mut self, stale_epoch: Epoch) {
         count(&self.shared.counters.stale_views);
         if self.map.epoch > stale_epoch {
@@ -162,7 +158,7 @@ impl Gather {
         }
     }
 
-    /// The stripe cannot be read now. The log says why.
+    /// Logs why each shard is missing, and returns the error for an unreadable stripe.
     pub(super) fn unavailable(&self) -> GatherError {
         let reasons: Vec<String> = ShardIndex::all()
             .filter_map(|index| Some(format!("{index}: {}", self.missing_reason(index)?)))
@@ -173,7 +169,7 @@ impl Gather {
         GatherError::Unavailable(format!("{stripe:?}: only {available} shards are available"))
     }
 
-    /// Why a shard is not there, if it is not just on its way.
+    /// Explains why a shard is missing. Returns `None` if it is neither failed nor late.
     fn missing_reason(&self, index: ShardIndex) -> Option<String> {
         let shard = &self.shards[index.get()];
         if !shard.failed {
@@ -208,7 +204,7 @@ impl Gather {
         self.mark_failed(FailedHolder { index, target, reason: failure });
     }
 
-    /// The shard is had from another holder, or from none.
+    /// Records a failed holder. The shard falls back to its next holder, or is marked as failed.
     pub(super) fn mark_failed(&mut self, failed: FailedHolder) {
         let index = failed.index;
         self.failed_holders.push(failed);

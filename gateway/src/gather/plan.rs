@@ -1,35 +1,35 @@
-//! Which blocks of which shards to fetch, as pure functions: of what is needed, what is here, what is on its way, and what is lost.
+//! Pure functions that decide which blocks of which shards to fetch, given what is needed, held, in flight and lost.
 
 use std::ops::Range;
 use tenfour_erasure::geometry::{StripeGeometry, whole_blocks};
 use tenfour_types::ShardIndex;
 use tenfour_types::limits::{DATA_SHARDS, TOTAL_SHARDS};
 
-/// Bytes of one data shard that the reader wants.
+/// The requested bytes of one data shard.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct ShardRange {
     pub(super) index: ShardIndex,
-    /// The bytes, as a range of the payload.
+    /// The requested range within the shard's payload.
     pub(super) within: Range<usize>,
-    /// The whole blocks around them; with the padding, where it is all the data of the shard: what is whole can be held against its digest.
+    /// The enclosing whole blocks. If all the shard's data is requested, this includes the padding, so that the shard can be checked against its digest.
     pub(super) blocks: Range<usize>,
 }
 
-/// What is known of one shard while it is gathered.
+/// The state of one shard during a gather.
 #[derive(Clone, Default, Debug)]
 pub(super) struct ShardState {
-    /// Verified blocks that are here, as they came.
+    /// Ranges of verified blocks, one per completed fetch.
     pub(super) held: Vec<Range<usize>>,
-    /// Blocks that were asked for and have not come.
+    /// Blocks that were requested and have not arrived.
     pub(super) in_flight: Option<Range<usize>>,
-    /// It is not where it should be, or bad, or nobody answers there.
+    /// The shard is missing or damaged, or has no reachable holder.
     pub(super) failed: bool,
-    /// It is overdue: it is used when it comes, but not waited for.
+    /// The shard is overdue: it is used if it arrives, but not waited for.
     pub(super) late: bool,
 }
 
 impl ShardState {
-    /// What was fetched is let go of; what was learned stays.
+    /// Forgets the held and in-flight blocks, but keeps the `failed` and `late` flags.
     pub(super) fn clear_blocks(&mut self) {
         self.held.clear();
         self.in_flight = None;
@@ -48,16 +48,15 @@ impl ShardState {
     }
 }
 
-/// What to do next.
 #[derive(PartialEq, Eq, Debug)]
 pub(super) enum FetchPlan {
-    /// Fetch these blocks; none when all that can help is on its way.
+    /// Fetch these blocks. Empty if all useful blocks are already held or in flight.
     Fetch(Vec<(ShardIndex, Range<usize>)>),
-    /// Fewer than ten shards can be had.
+    /// Fewer than ten shards are available.
     Impossible,
 }
 
-/// The parts of data shards that a range of a stripe's bytes touches.
+/// Maps a range of a stripe's data to ranges of its data shards.
 pub(super) fn needs(geometry: StripeGeometry, range: Range<usize>) -> Vec<ShardRange> {
     let part = |touched: tenfour_erasure::geometry::ShardRange| {
         let is_whole = touched.within == (0..geometry.shard_data(touched.shard).len());
@@ -72,7 +71,7 @@ pub(super) fn covers(outer: &Range<usize>, inner: &Range<usize>) -> bool {
     outer.start <= inner.start && inner.end <= outer.end
 }
 
-/// Whether everything needed is here or can be computed from what is here.
+/// Returns whether all needed blocks are held or can be reconstructed from those held.
 pub(super) fn is_enough(needs: &[ShardRange], shards: &[ShardState; TOTAL_SHARDS]) -> bool {
     match blocks_to_rebuild(needs, shards) {
         None => true,
@@ -80,7 +79,7 @@ pub(super) fn is_enough(needs: &[ShardRange], shards: &[ShardState; TOTAL_SHARDS
     }
 }
 
-/// The blocks that have to be computed of the shards that are needed and not here; `None` when there are no such shards.
+/// Returns the block range to reconstruct and the shards that lack it, or `None` if no needed shard is missing.
 pub(super) fn blocks_to_rebuild(
     needs: &[ShardRange],
     shards: &[ShardState; TOTAL_SHARDS],
@@ -104,8 +103,7 @@ fn union(a: &Range<usize>, b: &Range<usize>) -> Range<usize> {
     a.start.min(b.start)..a.end.max(b.end)
 }
 
-/// What to fetch now. Without lost shards, what is needed; else ten shards' blocks of what the lost ones need, with as few
-/// as possible beyond those needed anyway.
+/// Plans the next fetches. If no needed shard is lost, fetches only the needed blocks. Otherwise fetches the lost range from ten shards, reusing shards that are needed anyway.
 pub(super) fn next(needs: &[ShardRange], shards: &[ShardState; TOTAL_SHARDS]) -> FetchPlan {
     let missing = || needs.iter().filter(|need| !shards[need.index.get()].holds(&need.blocks));
     let needs_request = |need: &&ShardRange| {
@@ -120,7 +118,7 @@ pub(super) fn next(needs: &[ShardRange], shards: &[ShardState; TOTAL_SHARDS]) ->
     let need_of = |index: ShardIndex| missing().find(|need| need.index == index);
     let mut fetches = Vec::new();
     let mut sources = 0;
-    // Those that are needed anyway come first, then data before parity: less to compute.
+    // Prefer shards that are needed anyway, then data over parity, which takes less computation.
     let needed_first = ShardIndex::all().filter(|index| need_of(*index).is_some());
     let others = ShardIndex::all().filter(|index| need_of(*index).is_none());
     for index in needed_first.chain(others) {
@@ -150,7 +148,7 @@ pub(super) fn next(needs: &[ShardRange], shards: &[ShardState; TOTAL_SHARDS]) ->
     if sources >= DATA_SHARDS {
         return FetchPlan::Fetch(fetches);
     }
-    // Not without those that are late: all of them are asked, and waited for.
+    // Too few sources without the late shards, so request all of those and wait for them.
     for index in ShardIndex::all() {
         let shard = &shards[index.get()];
         if shard.failed || !shard.late || shard.holds(&range) {
@@ -286,7 +284,7 @@ mod tests {
 
     #[test]
     fn unequal_ranges_are_fetched_once_despite_a_loss() {
-        // The end of shard 2, all of 3, the beginning of 4.
+        // The end of shard 2, all of shard 3 and the start of shard 4.
         let needs = full_stripe(3 * SHARD_BYTES_MAX - 10..4 * SHARD_BYTES_MAX + 10);
         let mut shards = shards();
         assert_eq!(fetches(next(&needs, &shards)).len(), 3);
@@ -300,7 +298,7 @@ mod tests {
         );
     }
 
-    /// What a reader may need of a stripe.
+    /// Generates the needs of an arbitrary read of a stripe.
     fn any_needs() -> impl Strategy<Value = Vec<ShardRange>> {
         let data_bytes = prop_oneof![1..100_000_usize, 1..=STRIPE_DATA_BYTES_MAX];
         (data_bytes, any::<[prop::sample::Index; 2]>()).prop_map(|(data_bytes, ends)| {
@@ -310,7 +308,7 @@ mod tests {
     }
 
     proptest! {
-        /// With at most four shards lost, one round of fetches is enough, asks no lost shard, and is no longer than it has to be.
+        /// With at most four shards lost, one round of fetches is enough, is minimal, and requests no lost shard.
         #[test]
         fn one_round_is_enough_whichever_four_are_lost(
             needs in any_needs(),
@@ -332,8 +330,7 @@ mod tests {
             prop_assert!(is_enough(&needs, &shards));
         }
 
-        /// At most four shards are found to be lost when others have come already, in any order: there is always something to wait
-        /// for until it is enough.
+        /// If up to four shards turn out to be lost mid-gather, in any order, some fetch is always in flight until there are enough.
         #[test]
         fn it_becomes_enough_whichever_four_are_lost_on_the_way(
             needs in any_needs(),

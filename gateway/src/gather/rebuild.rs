@@ -1,8 +1,6 @@
-//! Shards that did not come, computed from ten others.
+//! Reconstructs missing shards from ten others.
 //!
-//! The ten match their digests, and still the result may be wrong: parity that was wrong when it was stored has a digest that matches it,
-//! and a codec may err. So whole shards that were computed are held against their digests too, and where one does not match, other ten
-//! are taken. Of a part of a shard there is no digest: it is as good as the ten and the codec.
+//! The result can be wrong even though all ten inputs match their digests: parity that was already corrupt when stored has a matching digest, and a codec may be faulty. Fully reconstructed shards are therefore checked against their own digests, and on a mismatch a different set of ten is used. Part of a shard has no digest, so it is only as reliable as the inputs and the codec.
 
 use super::{Gather, GatherError, plan};
 use bytes::Bytes;
@@ -14,7 +12,7 @@ use tenfour_types::bugs::{Bug, is_planted};
 use tenfour_types::limits::{DATA_SHARDS, TOTAL_SHARDS};
 use tenfour_types::record::shard_digest;
 
-/// Blocks of a shard that did not come.
+/// Reconstructed blocks of a missing shard.
 pub(super) struct RebuiltBlocks {
     pub(super) index: ShardIndex,
     pub(super) range: Range<usize>,
@@ -22,7 +20,7 @@ pub(super) struct RebuiltBlocks {
 }
 
 impl Gather {
-    /// Computes what did not come; `None` when it was wrong, and is to be computed from others.
+    /// Reconstructs the missing blocks. Returns `None` if the result failed verification and other shards must be fetched.
     pub(super) fn rebuild(&mut self) -> Result<Option<Vec<RebuiltBlocks>>, GatherError> {
         let Some((range, missing)) = plan::blocks_to_rebuild(&self.needs, &self.shards) else {
             return Ok(Some(Vec::new()));
@@ -56,8 +54,7 @@ impl Gather {
         self.row.digests.get(index.get()) == Some(&digest) || is_planted(Bug::DigestIgnored)
     }
 
-    /// Leaves out the next parity shard that was computed from. Another one is asked for in its place; where there is none, those that were
-    /// left out before it: one of them was wrong, or this one is.
+    /// Excludes the next parity shard that was used for reconstruction, so that another is fetched instead. If too few shards remain, readmits those excluded earlier, since this one may be the corrupt one.
     fn exclude_next_parity(&mut self, range: &Range<usize>, wrong: ShardIndex) -> Result<(), GatherError> {
         let last = self.excluded_parity.last().copied();
         let mut parity = ShardIndex::all().skip(DATA_SHARDS).filter(|index| Some(*index) > last);

@@ -1,4 +1,4 @@
-//! What a reader has gathered of an object and its client has not taken.
+//! A reader's buffer of data that has been gathered but not yet delivered to the client.
 
 use super::encrypted::EncryptedPackages;
 use crate::cache;
@@ -10,17 +10,17 @@ use std::ops::Range;
 use tenfour_encryption::extent::PackageRange;
 use tenfour_types::Extent;
 
-/// What was gathered, or is on its way, and not handed out.
+/// Gathered and prefetching data that has not been delivered.
 #[derive(Default)]
 pub(super) struct ReadBuffer {
     pub(super) ready: VecDeque<Bytes>,
-    /// Of an object that is encrypted, in its place.
+    /// Used instead of `ready` for encrypted objects.
     pub(super) packages: VecDeque<EncryptedPackages>,
     pub(super) prefetch: Option<Prefetch>,
 }
 
 impl ReadBuffer {
-    /// These bytes of a stripe are here.
+    /// Appends the gathered data of a read step.
     pub(super) fn add(&mut self, step: &ReadStep, stored: Vec<Bytes>) {
         match &step.packages {
             None => self.ready.extend(stored.into_iter().filter(|bytes| !bytes.is_empty())),
@@ -43,21 +43,21 @@ impl Readahead for ReadBuffer {
     }
 }
 
-/// What is read at once of an extent.
+/// The part of an extent that is read in one step.
 pub(super) struct ReadStep {
     pub(super) extent: Extent,
-    /// How many of the object's bytes.
+    /// Number of object (plaintext) bytes.
     pub(super) bytes: usize,
-    /// Where they lie in the stripe.
+    /// The range of stored bytes within the stripe.
     pub(super) stored: Range<usize>,
-    /// In which packages, if they are encrypted.
+    /// The covering packages, if the object is encrypted.
     pub(super) packages: Option<PackageRange>,
 }
 
-/// Bytes on their way from the nodes.
+/// A read from the nodes that is in progress.
 pub(super) struct Prefetch {
     pub(super) gather: SharedRead,
     pub(super) step: ReadStep,
-    /// What they are to the cache.
+    /// The cache key for the data, if it is cacheable.
     pub(super) cache_range: Option<cache::StripeRange>,
 }

@@ -1,7 +1,6 @@
-//! Bytes of an object that is encrypted, as they lie in a stripe: decrypted when its client takes them, a few packages at a time, into memory that
-//! is the client's alone.
+//! Decrypts gathered data as the client consumes it, a few packages at a time, into per-client buffers.
 //!
-//! Invariant: bytes leave only out of packages that opened.
+//! Invariant: only bytes from successfully authenticated packages are returned.
 
 use crate::memory::buffer_pool::BufferPool;
 use bytes::Bytes;
@@ -12,38 +11,37 @@ use tenfour_encryption::{DataKey, DecryptError, PACKAGE_BYTES, PLAIN_BYTES, cove
 use tenfour_ops::transfer::ReadError;
 use tenfour_types::Extent;
 
-/// What is to be asked for so that a range of an extent can be read: its bytes, counted from where that begins, and the packages that hold them.
+/// Limits `requested`, a range within an extent, to about `max_bytes`. Returns the limited range and the packages that cover it.
 pub(super) fn whole_packages(
     requested: Range<usize>,
     max_bytes: usize,
     extent: &Extent,
 ) -> (Range<usize>, PackageRange) {
-    // To the end of a package, so that none is gathered twice.
+    // Round up to a package boundary, so that no package is gathered twice.
     let end = (requested.start + max_bytes).next_multiple_of(PLAIN_BYTES).min(requested.end);
     let requested = requested.start..end;
     (requested.clone(), covering_packages(requested, extent.bytes as usize))
 }
 
-/// Whether an object is encrypted, and by what.
+/// Whether an object is encrypted, and its data key if known.
 pub(super) enum KeyState {
-    /// It is not.
     Unencrypted,
-    /// It is, and nobody has given the key.
+    /// Encrypted, and no key has been provided.
     Locked,
-    /// It is, by this key.
+    /// Encrypted with this key.
     Unlocked(DataKey),
 }
 
-/// Packages that were gathered, and what of them is wanted.
+/// Gathered ciphertext packages, and the plaintext range requested from them.
 pub(super) struct EncryptedPackages {
     extent: Extent,
-    /// The number of the first that is left.
+    /// Number of the next package to decrypt.
     next: u32,
-    /// What stands before the wanted bytes in it.
+    /// Plaintext bytes to skip at the start of the next package.
     skipped: usize,
     requested: usize,
     stored: VecDeque<Bytes>,
-    /// Made with the first.
+    /// Created when the first package is decrypted.
     opener: Option<Opener>,
 }
 
@@ -53,7 +51,7 @@ impl EncryptedPackages {
         Self { extent, next: first, skipped, requested, stored: stored.into(), opener: None }
     }
 
-    /// What they take of the memory that readers share, at most.
+    /// Returns an upper bound on the shared read memory that the packages hold.
     pub(super) fn bytes(&self) -> usize {
         self.stored.iter().map(Bytes::len).sum()
     }
@@ -62,7 +60,7 @@ impl EncryptedPackages {
         self.requested == 0
     }
 
-    /// The next bytes, of so many packages at most.
+    /// Decrypts up to `packages` packages, and returns their requested bytes.
     pub(super) fn decrypt(
         &mut self,
         key_state: &KeyState,
@@ -100,7 +98,7 @@ impl EncryptedPackages {
         }
         self.requested -= requested.len();
         self.skipped = 0;
-        // Who takes long over a few bytes does not hold whole packages.
+        // Copy small results, so that a slow client does not pin whole packages.
         let is_small = requested.len() < plain.len() / 2;
         Ok(if is_small {
             Bytes::copy_from_slice(plain.get(requested).unwrap_or_default())
@@ -109,7 +107,7 @@ impl EncryptedPackages {
         })
     }
 
-    /// The next package, in one piece: it may lie in several shards.
+    /// Removes the next package and returns it as one contiguous buffer, even if it spans several shards.
     fn take_package(&mut self) -> Bytes {
         if let Some(first) = self.stored.front_mut().filter(|first| first.len() >= PACKAGE_BYTES) {
             let package = first.split_to(PACKAGE_BYTES);
@@ -140,7 +138,7 @@ mod tests {
 
     const STRIPE: StripeId = StripeId { meta_group: MetaGroupId(1), lease: LeaseId(2), counter: 3 };
 
-    /// Reads a range as a reader does, in steps; the stripe's bytes come in pieces of any length.
+    /// Reads a range in steps, as `ObjectReader` does, with the stripe's data arriving in chunks of any length.
     fn read(
         key: &DataKey,
         stored: &[u8],

@@ -1,8 +1,6 @@
-//! Keeps the version that somebody reads readable, without all that is deleted meanwhile.
+//! Pins the version being read, without blocking the collection of everything else that is deleted during the read.
 //!
-//! A ticket holds back whatever its metadata group has replaced or deleted since it was taken, and a client may take hours. As long as
-//! the version is the object's current one, a new ticket holds it as well as the old one does. Once it was replaced it has the
-//! ticket from before that, for a bounded time.
+//! A read ticket holds back all data that its metadata group has replaced or deleted since the ticket was taken, and a client may read for hours. While the version is still current, a new ticket protects it just as well, so the ticket is renewed periodically. Once the version is replaced, the last ticket is kept for a bounded time.
 
 use super::ObjectVersion;
 use crate::gateway::Gateway;
@@ -11,9 +9,9 @@ use tenfour_metadata_client::{MetadataError, ReadTicket};
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
 
-/// Ends when it is dropped.
+/// Keeps a version readable until dropped.
 pub(super) struct VersionPin {
-    /// Until the first bytes leave.
+    /// Held here until the first bytes are delivered.
     ticket: Option<ReadTicket>,
     renewal_task: Option<JoinHandle<()>>,
 }
@@ -23,7 +21,7 @@ impl VersionPin {
         Self { ticket: Some(ticket), renewal_task: None }
     }
 
-    /// Bytes leave, and whoever takes them may take long. `more`: others are still to be read.
+    /// Called on delivery, after which the client may be slow. Starts renewing the ticket if more data remains to be read, and otherwise releases it.
     pub(super) fn start_renewal(&mut self, gateway: &Gateway, object: &ObjectVersion, has_more: bool) {
         if let Some(ticket) = self.ticket.take()
             && has_more
@@ -58,7 +56,7 @@ async fn renew_while_current(gateway: Gateway, object: ObjectVersion, mut ticket
     drop(ticket);
 }
 
-/// Another ticket, if the version is still the current one as of that.
+/// Returns a new ticket, if the version is still current as of that ticket.
 async fn renew(gateway: &Gateway, object: &ObjectVersion) -> Result<Option<ReadTicket>, MetadataError> {
     let lease = gateway.lease();
     let (response, ticket) = gateway.single_flight.query(&lease, object.group, object.head_query()).await?;

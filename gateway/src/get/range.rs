@@ -1,10 +1,10 @@
-//! Which bytes of an object are wanted.
+//! Resolves a requested range or part to byte offsets in an object.
 
 use tenfour_metadata_client::api::ObjectView;
 use tenfour_ops::transfer::{ReadError, ReadRange};
 use tenfour_types::Body;
 
-/// The range to ask for before the size is known: never less than what is wanted.
+/// Returns the range to look up before the object's size is known. It always covers the requested bytes.
 pub(super) fn initial_range(requested: ReadRange) -> Option<(u64, u64)> {
     match requested {
         ReadRange::Head => None,
@@ -13,7 +13,7 @@ pub(super) fn initial_range(requested: ReadRange) -> Option<(u64, u64)> {
     }
 }
 
-/// The range of an object that is wanted, first byte and past the last.
+/// Returns the requested bytes as a half-open range.
 pub(super) fn resolve_range(requested: ReadRange, view: &ObjectView) -> Result<(u64, u64), ReadError> {
     let size = view.manifest.size;
     match requested {
@@ -23,7 +23,7 @@ pub(super) fn resolve_range(requested: ReadRange, view: &ObjectView) -> Result<(
     }
 }
 
-/// The range of a part, by order. An object that was not uploaded in parts is its only part.
+/// Returns the byte range of the `number`-th part. An object that was not uploaded in parts has exactly one.
 fn part_range(view: &ObjectView, number: u32) -> Option<(u64, u64)> {
     let size = view.manifest.size;
     match &view.manifest.body {

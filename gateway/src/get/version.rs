@@ -1,18 +1,17 @@
-//! Which version of an object is read, and what its metadata group is asked about it.
+//! Identifies the object version being read, and builds metadata queries for it.
 
 use crate::commit::Authorised;
 use crate::gateway::Gateway;
 use tenfour_metadata_client::api::IndexQuery;
 use tenfour_types::{BucketId, CommandId, MetaGroupId, ObjectKey, VersionId, VersionRef};
 
-/// Which version of which object is read.
 #[derive(Clone)]
 pub(super) struct ObjectVersion {
     pub(super) group: MetaGroupId,
     bucket: BucketId,
     pub(super) key: ObjectKey,
     pub(super) version: CommandId,
-    /// Where versions are kept.
+    /// Set only in versioned buckets.
     id: Option<VersionId>,
 }
 
@@ -28,7 +27,7 @@ impl ObjectVersion {
         Self { group: gateway.metadata().group_of(bucket, key), bucket, key: key.clone(), version, id }
     }
 
-    /// Asks for what is known of it, if it is there still.
+    /// Builds a query for the version's manifest, to check that it still exists.
     pub(super) fn head_query(&self) -> IndexQuery {
         let (bucket, key, range) = (self.bucket, self.key.clone(), None);
         match self.id {
@@ -39,7 +38,7 @@ impl ObjectVersion {
         }
     }
 
-    /// Asks for more of it.
+    /// Builds a query for the segments that cover `range`.
     pub(super) fn segments_query(&self, range: (u64, u64)) -> IndexQuery {
         let (bucket, key, version) = (self.bucket, self.key.clone(), self.version);
         match self.id {

@@ -1,4 +1,4 @@
-//! Which gateway does what has to be done once for each metadata group: the groups are dealt out among the gateways that live.
+//! Assigns each metadata group to one live gateway, for background work that must be done once per group.
 
 use crate::gateway::Gateway;
 use std::time::Duration;
@@ -7,11 +7,11 @@ use tenfour_metadata_client::api::cluster::ClusterStatus;
 use tenfour_metadata_client::api::{ClusterQuery, ClusterResponse};
 use tenfour_types::{LeaseId, MetaGroupId, Scaled};
 
-/// A gateway shows every ten seconds that it lives.
+/// Gateways send a heartbeat every ten seconds.
 const LIVENESS_TIMEOUT: Duration = Duration::from_secs(45);
 
 impl Gateway {
-    /// Whether the group is this gateway's part now.
+    /// Whether the group is currently assigned to this gateway.
     pub(crate) async fn is_assigned(&self, group: MetaGroupId) -> Result<bool, MetadataError> {
         let metadata = self.metadata();
         let ClusterResponse::Status(status) = metadata.cluster_query(ClusterQuery::Status).await? else {
@@ -22,12 +22,11 @@ impl Gateway {
     }
 }
 
-/// The metadata service said something else than it was asked for.
 pub(crate) fn unexpected_response() -> MetadataError {
     MetadataError::Rejected("unexpected response type from the metadata service".to_owned())
 }
 
-/// The gateways that live, in the order of their leases.
+/// Returns the leases of the live gateways, sorted.
 fn live_gateways(status: &ClusterStatus) -> Vec<LeaseId> {
     let is_alive = |lease: &LeaseId| {
         let silent = status.holders_silent_ms.get(lease).copied().map(Duration::from_millis);
@@ -38,7 +37,7 @@ fn live_gateways(status: &ClusterStatus) -> Vec<LeaseId> {
     live
 }
 
-/// Whose part the group at this position is.
+/// Returns the gateway that is assigned the group at `position`.
 fn owner(live_gateways: &[LeaseId], position: usize) -> Option<LeaseId> {
     live_gateways.get(position.checked_rem(live_gateways.len())?).copied()
 }

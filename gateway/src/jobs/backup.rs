@@ -1,8 +1,6 @@
-//! Takes backups of the metadata: a cut through all groups, read piece by piece, each piece written as a stripe like any other. Most are increments,
-//! which hold what changed since another one; `series.rs` says when one may be.
+//! Metadata backups. A consistent snapshot of all groups is read in chunks, and each chunk is stored as a regular stripe. Most backups are incremental, and hold the changes since an earlier one; `series.rs` decides when that is possible.
 //!
-//! What a crash leaves behind at any step is a backup without a catalogue, which nobody can restore: its shards are removed once a later one is whole.
-//! Memory: one piece and one stripe, however much metadata there is. Nothing is known here of what the snapshots hold.
+//! A crash at any step leaves a backup without a catalogue, which cannot be restored; its shards are removed once a later backup completes. Memory use is one chunk and one stripe, regardless of the size of the metadata. The snapshots' content is opaque to this module.
 
 mod full;
 mod hold;
@@ -33,19 +31,19 @@ use tenfour_types::{MetaGroupId, StripeId, TargetId, Wire};
 use thiserror::Error;
 use tokio::time::{Instant, sleep_until};
 
-/// Why there is no new backup. Those that were there before are as they were.
+/// Error of a backup attempt. Existing backups are unaffected.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum BackupError {
     /// The metadata service cannot be read.
     #[error(transparent)]
     Metadata(#[from] MetadataError),
-    /// Somebody else takes one now, or was faster.
+    /// Another gateway is taking a backup, or has just taken one.
     #[error(transparent)]
     Rejected(#[from] ClusterRejection),
-    /// A piece has not 14 durable shards.
+    /// A chunk could not be stored as 14 durable shards.
     #[error("failed to store a backup chunk: {0}")]
     Store(String),
-    /// A piece cannot be encrypted: a bug.
+    /// A chunk could not be encrypted, which indicates a bug.
     #[error("failed to encrypt a backup chunk: {0}")]
     Seal(#[from] SealError),
 }
@@ -62,20 +60,19 @@ impl BackupError {
 }
 
 impl Gateway {
-    /// Takes a backup of the metadata now. When this returns, it can be restored: everything that was acknowledged before the call
-    /// is in it.
+    /// Takes a metadata backup now. On success it is restorable, and contains everything that was acknowledged before the call.
     pub async fn back_up_metadata(&self) -> Result<BackupInfo, BackupError> {
-        // What may go, the keepers decide.
+        // Unlimited retention: expiring old backups is left to the schedulers.
         let series = Series::read(self, Duration::MAX).await?;
         if let Some(backup) = self.back_up_incremental(&series).await? {
             return Ok(backup);
         }
-        // The attempt may have taken a number.
+        // Reread, because the incremental attempt may have consumed a backup number.
         let series = Series::read(self, Duration::MAX).await?;
         self.back_up_full(&series, None, &AtomicU64::default()).await
     }
 
-    /// The backups that metadata knows of.
+    /// Returns the backups that the metadata service knows of.
     pub async fn backups(&self) -> Result<Backups, MetadataError> {
         match self.metadata().cluster_query(ClusterQuery::Backups).await? {
             ClusterResponse::Backups(backups) => Ok(backups),
@@ -85,7 +82,7 @@ impl Gateway {
         }
     }
 
-    /// A number that no other backup has, unless another one was begun after this one. A crash leaves a number that nobody uses.
+    /// Allocates a unique backup number; rejected if another backup has been started in the meantime. A crash leaves the number unused.
     async fn begin_backup(&self, begin: ClusterCommand) -> Result<u64, BackupError> {
         match self.metadata().cluster(begin).await?? {
             ClusterDone::Backup(number) => Ok(number),
@@ -96,8 +93,7 @@ impl Gateway {
         }
     }
 
-    /// Takes an increment: what has changed since the newest backup. `None` when it cannot follow on that, or no replica knows any more what
-    /// has changed: then only a full one helps.
+    /// Takes an incremental backup of the changes since the newest backup. Returns `None` if a full backup is needed, because the newest cannot serve as a base or no replica still has the changes.
     async fn back_up_incremental(&self, series: &Series) -> Result<Option<BackupInfo>, BackupError> {
         let Some((newest, since)) = series.increment_base() else { return Ok(None) };
         let number = self
@@ -108,12 +104,12 @@ impl Gateway {
         let (id, retention) = (series.known.full.series, series.retention);
         let backup = PendingBackup { number, series: id, after: newest.number, lost: None, retention };
         let backup = self.store_backup(backup, exports, None).await?;
-        // The next one asks for what changes from here on.
+        // The next increment needs only the changes from here on.
         self.metadata().trim_change_logs(&backup_positions(&backup)).await;
         Ok(Some(backup))
     }
 
-    /// Takes a full backup, at a pace of so many bytes a second if one is given. `last_started` gets its number.
+    /// Takes a full backup, limited to `rate_limit` bytes per second if given. Stores its number in `started_number`.
     async fn back_up_full(
         &self,
         series: &Series,
@@ -128,7 +124,7 @@ impl Gateway {
             let backup = PendingBackup { number, series: 0, after: 0, lost: None, retention };
             return self.store_backup(backup, self.metadata().export_all().await?, rate_limit).await;
         }
-        // Before the cut: what is lost from now on may hold pieces.
+        // Read before the snapshot, because targets that are lost later may hold chunks of this backup.
         let lost = lost_targets(self).await?;
         let number = self.begin_backup(ClusterCommand::BeginFullBackup { after }).await?;
         started_number.store(number, Ordering::Relaxed);
@@ -141,8 +137,7 @@ impl Gateway {
         self.store_backup(backup, self.metadata().export_all().await?, rate_limit).await
     }
 
-    /// Stores the backup with a number that was just begun. What is replaced from its beginning on stays readable; a crash leaves it so until a later
-    /// backup is whole.
+    /// Stores a backup whose number has just been allocated. Data replaced since its start stays readable; after a crash, it does so until a later backup completes.
     async fn store_backup(
         &self,
         backup: PendingBackup,
@@ -151,7 +146,7 @@ impl Gateway {
     ) -> Result<BackupInfo, BackupError> {
         let PendingBackup { number, series, after, lost, retention } = backup;
         let taken_ms = now_ms();
-        // 1. The snapshots, piece by piece, and the catalogue last. A crash leaves pieces that no catalogue names.
+        // 1. Write the snapshots in chunks, and the catalogue last. A crash leaves chunks that no catalogue references.
         let mut writer = Writer {
             gateway: self,
             sealer: Arc::new(Sealer::new(&self.shared.cluster_key, self.shared.cluster)),
@@ -181,39 +176,39 @@ impl Gateway {
             (stored.to_bytes(), ClusterCommand::FinishSeriesBackup(finished))
         };
         writer.write(chunk_stripe_id(number, 0), catalogue).await?;
-        // 2. From here on the backup can be restored, whether or not anybody hears of it: a crash leaves one that `status` does not know.
+        // 2. The backup is now restorable, even before it is recorded: a crash leaves one that `status` does not show.
         self.metadata().cluster(finish).await??;
         tracing::info!(number, after, bytes = backup.bytes, "backed up the metadata");
         Ok(backup)
     }
 }
 
-/// A backup that was begun.
+/// A backup that has been started.
 struct PendingBackup {
     number: u64,
-    /// 0 below level 3.
+    /// Id of the backup series; 0 below level 3.
     series: u128,
-    /// Of an increment: the one on which it follows.
+    /// For an incremental backup: the number of its base.
     after: u64,
-    /// Of a full one from level 3 on: the targets that are out of service for good.
+    /// For a full backup from level 3 on: the targets that are permanently out of service.
     lost: Option<Vec<TargetId>>,
-    /// Those that are older than this may go when it is whole.
+    /// Older backups may be removed once this one completes.
     retention: Duration,
 }
 
-/// How far a backup goes in each index group.
+/// Returns the log position that a backup covers in each index group.
 fn backup_positions(backup: &BackupInfo) -> LogPositions {
     backup.applied.iter().filter(|(group, _)| *group != MetaGroupId(0)).copied().collect()
 }
 
-/// Writes the pieces of one backup.
+/// Writes the chunks of one backup.
 struct Writer<'a> {
     gateway: &'a Gateway,
     sealer: Arc<Sealer>,
     number: u64,
-    /// The next piece.
+    /// Number of the next chunk.
     next: u64,
-    /// Bytes a second, at most.
+    /// Rate limit in bytes per second.
     rate_limit: Option<u64>,
 }
 
@@ -242,7 +237,7 @@ impl Writer<'_> {
                 });
                 let next = Instant::now() + time.unwrap_or_default();
                 self.write(chunk_stripe_id(self.number, self.next), content).await?;
-                // What was late is not made up for.
+                // Pace each chunk separately, so that delays are not made up for in a burst.
                 sleep_until(next).await;
                 self.next += 1;
                 part.chunks += 1;
@@ -253,7 +248,7 @@ impl Writer<'_> {
         }
     }
 
-    /// Encrypts and stores one piece: 14 durable shards, or an error.
+    /// Encrypts one chunk, and stores it as 14 durable shards.
     async fn write(&self, stripe: StripeId, content: Vec<u8>) -> Result<(), BackupError> {
         let sealer = Arc::clone(&self.sealer);
         let sealed = tokio::task::spawn_blocking(move || sealer.seal(stripe, &content));

@@ -1,10 +1,8 @@
-//! Removes what has expired by the rules of its bucket: every gateway does a part of it, by itself and slowly.
+//! Lifecycle expiration. Each gateway scans its share of the index groups in the background, at a throttled rate.
 //!
-//! Each index group's rows are looked at in a round that begins at midnight, since nothing expires at another time. The group itself keeps how far
-//! the round is, so that whoever comes next goes on there. Two gateways that work on the same group
-//! read too much and do no harm: whatever is removed is removed on condition that it still is what had expired.
+//! Each group is scanned once a day, in a round that starts at midnight, since objects expire only then. The group stores the round's progress, so another gateway can resume it. Two gateways scanning the same group waste reads but do no harm, because each removal is conditional on the entry being unchanged.
 //!
-//! What time it is the cluster says, and never a gateway's clock: while it does not, nothing expires.
+//! Expiry uses cluster time and never a gateway's clock. While cluster time is unknown, nothing expires.
 
 mod removal;
 mod round;
@@ -26,16 +24,16 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
-/// Looks in a day, and the pause between two at least and at most.
+/// Number of polls per lifecycle day. `POLL_INTERVAL_RANGE` bounds the resulting interval.
 const POLLS_PER_DAY: u32 = 50;
 const POLL_INTERVAL_RANGE: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(60));
-/// A round that has not moved for this part of a day, within these bounds, is gone on with by any gateway: not everybody who has a lease works.
+/// Any gateway may take over a round that has made no progress for this fraction of a day, within `TAKEOVER_TIMEOUT_RANGE`. Not every lease holder runs lifecycle scans.
 const TAKEOVER_DAY_DIVISOR: u32 = 24;
 const TAKEOVER_TIMEOUT_RANGE: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(900));
-/// Groups that one gateway looks through at once.
+/// Maximum number of groups that one gateway scans at once.
 const CONCURRENT_ROUNDS_MAX: usize = 4;
 
-/// Removes what has expired for as long as it is held.
+/// Handle to the background lifecycle task, which stops when this is dropped.
 pub struct LifecycleTask(JoinHandle<()>);
 
 impl Drop for LifecycleTask {
@@ -45,7 +43,7 @@ impl Drop for LifecycleTask {
 }
 
 impl Gateway {
-    /// Removes what has expired, from now on: this gateway's part of it.
+    /// Starts expiring objects in this gateway's share of the index groups.
     pub fn start_lifecycle(&self) -> LifecycleTask {
         let scanner = LifecycleScanner {
             gateway: self.clone(),
@@ -57,7 +55,7 @@ impl Gateway {
     }
 }
 
-/// Why a round stops. What it has not looked at is looked at later.
+/// Why a round stopped early. The remaining rows are scanned later.
 #[derive(Debug, Error)]
 enum RoundError {
     #[error(transparent)]
@@ -87,7 +85,7 @@ impl LifecycleScanner {
                     group_tasks.push(self.run_group(group));
                 }
             }
-            // Others come by splits.
+            // Check periodically for new groups, which splits create.
             tokio::select! {
                 Some(()) = group_tasks.next() => {}
                 () = sleep(POLL_INTERVAL_RANGE.1.scaled()) => {}
@@ -114,9 +112,9 @@ impl LifecycleScanner {
         }
     }
 
-    /// Goes through the group's rows, when that is due and this gateway's part.
+    /// Runs or resumes the group's round if it is due, and is assigned to this gateway or has stalled.
     async fn scan_if_due(&self, group: MetaGroupId, stall: &mut StallDetector) -> Result<(), RoundError> {
-        // Closed with the gateway only.
+        // The semaphore is closed only at shutdown.
         let Ok(_permit) = self.permits.acquire().await else { return Ok(()) };
         let now_ms = self.time(group).await?;
         // The local clock only prompts an update, which the next poll sees.
@@ -144,7 +142,7 @@ impl LifecycleScanner {
         (self.day / TAKEOVER_DAY_DIVISOR).clamp(TAKEOVER_TIMEOUT_RANGE.0, TAKEOVER_TIMEOUT_RANGE.1).scaled()
     }
 
-    /// The first bucket from this one on that has rules.
+    /// Returns the first bucket with enabled rules whose id is at least `from`.
     fn next_bucket_with_rules(&self, from: BucketId) -> Option<BucketWithRules> {
         let config = self.gateway.metadata().config();
         let buckets = config.buckets_with(tenfour_ops::lifecycle::DOCUMENT);
@@ -172,12 +170,12 @@ impl LifecycleScanner {
     }
 }
 
-/// What was seen of a group whose rounds are another gateway's part.
+/// Detects a lack of progress in a round that is assigned to another gateway.
 #[derive(Default)]
 struct StallDetector(Option<(LifecycleRound, Instant)>);
 
 impl StallDetector {
-    /// Whether the round is where it was so long ago.
+    /// Returns whether the round's progress has been unchanged for `timeout`.
     fn is_stalled(&mut self, progress: &LifecycleRound, now: Instant, timeout: Duration) -> bool {
         match &self.0 {
             Some((previous, since)) if previous == progress => now - *since >= timeout,

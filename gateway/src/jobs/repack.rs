@@ -1,10 +1,6 @@
-//! Stores small objects again, in full stripes: those that came without company and lie over many nodes, and those that are left in stripes of which
-//! the rest was deleted, and keep its space.
+//! Repacks small objects into full stripes: those that were written alone and are spread over many nodes, and those that pin the space of a mostly deleted stripe.
 //!
-//! Once a day each metadata group is asked for such objects, by the gateway whose part it is, and slowly. They are taken together by length until there
-//! are enough for a full stripe; what is left over in the end stays until the next round. Clients notice nothing: an object is bound to its new place on
-//! condition that it is where it was read, and the old one stays readable for who is at it. Two gateways that work on the same group do what one does.
-//! While the disks are nearly full nothing is: the old places become free later than the new ones are taken.
+//! Once a day, the gateway assigned to a metadata group scans it slowly for candidates. They are batched by size until a batch fills a stripe; leftovers wait for the next round. Clients are unaffected: an object is rebound only if it is still where it was read, and the old location stays readable for reads in progress. It is safe for two gateways to repack the same group. Repacking is skipped while the disks are nearly full, because new space is used before the old is freed.
 
 use crate::commit::{CommitError, QueryError};
 use crate::gateway::Gateway;
@@ -32,20 +28,20 @@ use thiserror::Error;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
-/// A gateway that has started begins after this part of a day.
+/// The first round starts this fraction of a day after the gateway.
 const START_DELAY_DAY_DIVISOR: u32 = 24;
-/// Rows that are looked at together.
+/// Rows scanned per query.
 const ROWS_PER_PAGE: u32 = 1000;
-/// The rest after these, in multiples of the time that they and their objects took, and the longest.
+/// The pause after a page is this multiple of the time that the page took, up to `PAUSE_MAX`.
 const PAUSE_FACTOR: u32 = 4;
 const PAUSE_MAX: Duration = Duration::from_secs(30);
-/// Objects that are read at once.
+/// Maximum number of concurrent object reads.
 const CONCURRENT_READS_MAX: usize = 16;
 
-/// One part of so many has to be free on all disks together. A single disk takes no shards that could go elsewhere below the same part (`node/src/repair/spread.rs`).
+/// Repacking requires this fraction of the total capacity to be free. Below the same fraction, a disk accepts no shards that could go elsewhere (`node/src/repair/spread.rs`).
 const MIN_FREE_DIVISOR: u64 = 16;
 
-/// Stores small objects again for as long as it is held.
+/// Repacks small objects until dropped.
 pub struct Repacker(JoinHandle<()>);
 
 impl Drop for Repacker {
@@ -54,7 +50,7 @@ impl Drop for Repacker {
     }
 }
 
-/// Why an object stays where it is.
+/// Reason why an object was not repacked.
 #[derive(Debug, Error)]
 enum RepackError {
     #[error(transparent)]
@@ -71,7 +67,7 @@ enum RepackError {
     Changed,
 }
 
-/// The cluster itself, in one bucket.
+/// Authorises the cluster's own access to one bucket.
 struct InternalAccess(BucketId);
 
 impl Authorise for InternalAccess {
@@ -81,7 +77,7 @@ impl Authorise for InternalAccess {
 }
 
 impl Gateway {
-    /// Stores small objects again, once a day from now on: this gateway's part of them. `backed_up_every` is how often it backs up the metadata, if at all.
+    /// Starts daily repacking of the groups assigned to this gateway. `backup_interval` is the interval of automatic metadata backups, or zero if they are disabled.
     pub fn start_repacking(&self, backup_interval: Duration) -> Repacker {
         let (gateway, day) = (self.clone(), self.shared.lifecycle_day);
         Repacker(tokio::spawn(async move {
@@ -98,7 +94,7 @@ impl Gateway {
         }))
     }
 
-    /// Where operators keep a backup from time to time, it has to go on naming the bytes of what nobody changes.
+    /// Skips repacking if there are only manual backups, because those must keep referencing the data of unchanged objects.
     async fn repack_if_assigned(&self, group: MetaGroupId, is_backed_up: bool) -> Result<(), MetadataError> {
         let is_allowed = self.metadata().level() >= REPACKING && self.is_assigned(group).await?;
         if is_allowed && (is_backed_up || self.backups().await?.newest().is_none()) {
@@ -108,7 +104,7 @@ impl Gateway {
         Ok(())
     }
 
-    /// Stores the small objects of a metadata group again for which that is worth it, and there are enough; how many.
+    /// Repacks a metadata group's eligible small objects, as far as they fill stripes. Returns the number moved.
     pub async fn repack(&self, group: MetaGroupId) -> Result<usize, MetadataError> {
         let mut batches: BTreeMap<u32, Vec<Repackable>> = BTreeMap::new();
         let (mut after, mut moved) = (None, 0);
@@ -125,7 +121,7 @@ impl Gateway {
             };
             let RepackPage { candidates: found, after: next } = page;
             for object in found {
-                // Of like lengths, so that none is long for its stripe.
+                // Batch by size class, so that no object is too large for its stripe.
                 let batch = batches.entry(object.extent.bytes.next_power_of_two()).or_default();
                 batch.push(object);
                 if is_full(batch.iter().map(|object| object.extent.bytes as usize)) {
@@ -140,7 +136,7 @@ impl Gateway {
         }
     }
 
-    /// Whether there is so little room left that it is for clients alone, as far as nodes have told.
+    /// Whether, by the nodes' reports, the remaining space should be left to clients.
     async fn is_nearly_full(&self) -> Result<bool, MetadataError> {
         match self.metadata().cluster_query(ClusterQuery::Status).await? {
             ClusterResponse::Status(status) => Ok(is_nearly_full(&status)),
@@ -148,8 +144,7 @@ impl Gateway {
         }
     }
 
-    /// Stores objects in one stripe; how many of them lie there now. Where some cannot be read, these are left out, and the others wait in the load for
-    /// new company.
+    /// Writes a batch to one stripe, and returns the number of objects moved. Unreadable objects are skipped; if the rest no longer fill a stripe, they stay in `batch`.
     async fn repack_batch(&self, group: MetaGroupId, batch: &mut Vec<Repackable>) -> usize {
         let reading = std::mem::take(batch).into_iter().map(|object| async move {
             let read = self.read_object(&object).await;
@@ -195,14 +190,14 @@ impl Gateway {
         if !rest.is_empty() {
             return Err(RepackError::Changed);
         }
-        // What memory has damaged since it was verified is not to last.
+        // Do not persist data that was corrupted in memory after it was verified.
         let checksum =
             reading.manifest.checksums.iter().find(|checksum| checksum.kind == ChecksumKind::Crc64Nvme);
         let is_same = checksum.is_none_or(|checksum| checksum.value == crc64(&small.bytes).to_be_bytes());
         if is_same { Ok(small) } else { Err(RepackError::Changed) }
     }
 
-    /// Binds an object to its new place.
+    /// Rebinds an object to its new extent.
     async fn rebind(&self, object: &Repackable, handle: PackHandle) -> Result<(), RepackError> {
         let PackedObject { ticket, row, extent, batch: _held, .. } = handle.done().await?;
         let authoriser = InternalAccess(object.bucket);

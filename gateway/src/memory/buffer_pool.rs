@@ -1,24 +1,23 @@
-//! Ordinary memory for plain text on its way into or out of the cipher, used again by whichever request comes next: new memory has to be faulted in
-//! and cleared, which can cost half as much as encrypting it.
+//! A pool of ordinary (unregistered) buffers for plaintext before encryption or after decryption. Fresh memory must be faulted in and zeroed, which can cost half as much as the encryption.
 //!
-//! Invariant: a buffer may hold what another request left there, so it shows only what its taker says to have filled.
+//! Invariant: a buffer may contain another request's data, so it exposes only the bytes that its current owner has marked as filled.
 
 use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-/// So much lies in one unused, at most.
+/// Maximum size of the idle buffers in one pool.
 const IDLE_BYTES_MAX: usize = 16 << 20;
 
-/// Buffers of one size. A clone has the same.
+/// A pool of equally sized buffers. Clones share the pool.
 #[derive(Clone)]
 pub(crate) struct BufferPool {
     buffer_bytes: usize,
-    /// The last one is taken next: it is the likeliest to be in the taker's cache.
+    /// Used in LIFO order, since the last buffer is the most likely to be in the CPU cache.
     idle: Arc<Mutex<VecDeque<Box<[u8]>>>>,
 }
 
-/// A buffer, which goes back when it is dropped.
+/// A buffer that returns to its pool when dropped.
 pub(crate) struct PooledBuffer {
     memory: Box<[u8]>,
     filled: usize,
@@ -31,8 +30,7 @@ impl BufferPool {
         Self { buffer_bytes, idle: Arc::default() }
     }
 
-    /// An empty buffer with room for so many bytes. For far fewer than its buffers take, or for more, it is one of that size: who holds little for
-    /// long does not hold much.
+    /// Returns an empty buffer for `bytes` bytes. Much smaller or larger requests get an exact, unpooled allocation, so that a small long-lived buffer wastes no memory.
     pub(crate) fn take(&self, bytes: usize) -> PooledBuffer {
         let fits = (self.buffer_bytes * 3 / 4..=self.buffer_bytes).contains(&bytes);
         let idle = fits.then(|| self.idle.lock().pop_back()).flatten();
@@ -42,24 +40,23 @@ impl BufferPool {
 }
 
 impl PooledBuffer {
-    /// The place of the next bytes, of so many at most; it holds anything.
+    /// Returns up to `max_bytes` of unfilled space, whose contents are arbitrary.
     pub(crate) fn space(&mut self, max_bytes: usize) -> &mut [u8] {
         let end = self.memory.len().min(self.filled + max_bytes);
         self.memory.get_mut(self.filled..end).unwrap_or_default()
     }
 
-    /// So many bytes were put into the space.
+    /// Marks `bytes` more bytes as filled.
     pub(crate) fn advance(&mut self, bytes: usize) {
         self.filled = self.memory.len().min(self.filled + bytes);
     }
 
-    /// The same, for another thread to read. It is used again as late as can be: to write to what another core has in its cache takes longest.
+    /// Marks the buffer as read by another thread. It is then reused as late as possible, because writing to memory in another core's cache is slow.
     pub(crate) fn for_other_thread(mut self) -> Self {
         self.is_cross_thread = true;
         self
     }
 
-    /// What was put there.
     pub(crate) fn filled(&self) -> &[u8] {
         self.memory.get(..self.filled).unwrap_or_default()
     }

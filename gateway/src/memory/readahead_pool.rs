@@ -1,5 +1,4 @@
-//! Where readers put what they have gathered while their client takes what it was given. When others need the memory, what was gathered first
-//! goes, and its reader gathers it again once the client goes on: clients that pause or are slow hold no memory from others, however many they are.
+//! Holds readers' buffered data while their clients consume what was already delivered. Under memory pressure the oldest entry is evicted, and its reader gathers it again when the client resumes. Slow or paused clients therefore cannot starve others of memory.
 
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -8,16 +7,16 @@ use std::time::Duration;
 use tenfour_types::Scaled;
 use tokio::time::Instant;
 
-/// So long clients may take for what was gathered, whoever waits: else readers that do not pause would gather one stripe over and over.
+/// Minimum age of an entry before it can be evicted. Otherwise active readers would gather the same stripe repeatedly.
 const MIN_RETENTION: Duration = Duration::from_secs(1);
 
-/// What a reader has gathered, and can gather again.
+/// Buffered data that a reader can gather again.
 pub(crate) trait Readahead: Send + 'static {
-    /// About what it takes of the memory that readers share.
+    /// Returns the approximate amount of shared memory held.
     fn bytes(&self) -> usize;
 }
 
-/// When something was gathered, and a number of its own.
+/// The time at which an entry was gathered, and a unique sequence number.
 type Key = (Instant, u64);
 
 pub(crate) struct ReadaheadPool {
@@ -31,9 +30,9 @@ struct Entries {
     by_age: BTreeMap<Key, Arc<dyn Reclaim>>,
 }
 
-/// What can be taken from its reader.
+/// An entry that can be evicted.
 trait Reclaim: Send + Sync {
-    /// Lets it go; its bytes.
+    /// Drops the data, and returns its size in bytes.
     fn reclaim(&self) -> usize;
 }
 
@@ -44,7 +43,7 @@ impl<T: Readahead> Reclaim for Mutex<Option<T>> {
     }
 }
 
-/// What a reader has put into the pool. It goes when this is dropped.
+/// A reader's handle to its entry. Dropping it removes the entry.
 pub(crate) struct Pooled<T> {
     pool: Arc<ReadaheadPool>,
     key: Key,
@@ -58,7 +57,7 @@ impl Default for ReadaheadPool {
 }
 
 impl ReadaheadPool {
-    /// Whoever takes what it has put here and puts back the rest says again when it was gathered: it gets no younger.
+    /// Adds an entry. A reader that puts back a remainder passes the original `gathered_at`, so that the entry's age is not reset.
     pub(crate) fn put<T: Readahead>(self: &Arc<Self>, readahead: T, gathered_at: Instant) -> Pooled<T> {
         let readahead = Arc::new(Mutex::new(Some(readahead)));
         let mut entries = self.entries.lock();
@@ -68,7 +67,7 @@ impl ReadaheadPool {
         Pooled { pool: self.clone(), key, readahead }
     }
 
-    /// Lets go what was gathered first, if that is long ago; its bytes.
+    /// Evicts the oldest entry if it is old enough, and returns its size in bytes.
     pub(crate) fn reclaim_oldest(&self) -> Option<usize> {
         let oldest = {
             let mut entries = self.entries.lock();
@@ -80,7 +79,7 @@ impl ReadaheadPool {
 }
 
 impl<T> Pooled<T> {
-    /// Takes it back, if it is still there.
+    /// Takes the data back, unless it has been evicted.
     pub(crate) fn take(self) -> Option<T> {
         self.readahead.lock().take()
     }

@@ -1,10 +1,8 @@
-//! Staging credits: which slots of which node may be written to now.
+//! Staging credits: tracks which staging slots of each node may be written to.
 //!
-//! Who needs several takes them all at one moment or waits holding none ([`Credits::acquire_all`]), so requests cannot block each other in a ring. Whoever
-//! was granted credits writes at once or drops them, which puts them back.
+//! A request takes all its credits at once, or waits holding none ([`Credits::acquire_all`]), so requests cannot deadlock. Granted credits must be used at once or dropped, which returns them.
 //!
-//! Invariant: a credit is free, or in one `Credit`, or its slot is written to and the node has not answered; a credit of a
-//! connection that ended is nowhere.
+//! Invariant: a slot is either free, held by one `Credit`, or written to and awaiting the node's response. The credits of a closed connection are discarded.
 
 use super::dormancy::Dormancy;
 use super::link::{Link, StoreResponse};
@@ -25,23 +23,21 @@ pub(crate) struct Credits {
 #[derive(Default)]
 struct Table {
     nodes: HashMap<NodeId, NodeCredits>,
-    /// One per stripe that is being written, at most.
+    /// At most one waiter per stripe being written.
     queue: WaitQueue<oneshot::Sender<Vec<Credit>>>,
 }
 
 struct NodeCredits {
     link_state: LinkState,
-    /// As many as it granted when it was connected last.
+    /// Number of slots that the node granted on its last connection.
     slots: usize,
-    /// The one that was used last comes last: a node of an older version ends the grant of a slot after 7 days without a record, and the
-    /// connection when somebody writes there then. In turn, none is so old as long as more records than slots come in that time.
+    /// Used in FIFO order. Older nodes revoke a slot's grant after 7 idle days, and close the connection if it is then written to. Rotation prevents that, as long as more records than slots are written in that time.
     free: VecDeque<(u16, Remote)>,
 }
 
-/// How a node is reached.
 enum LinkState {
     Connected(Arc<Link>),
-    /// When somebody wants its slots. Until then none is free.
+    /// Connected on demand, when its slots are requested. Until then no slot is free.
     Dormant(Arc<Dormancy>),
 }
 
@@ -51,10 +47,10 @@ impl LinkState {
     }
 }
 
-/// Credits for somebody whose turn it was.
+/// Credits to deliver to a waiter.
 type Allocation = (oneshot::Sender<Vec<Credit>>, Vec<Credit>);
 
-/// One slot of a node, ours to write to once.
+/// The right to write once to one of a node's staging slots.
 pub(crate) struct Credit {
     link: Arc<Link>,
     slot: u16,
@@ -62,13 +58,12 @@ pub(crate) struct Credit {
     owner: Option<Arc<Credits>>,
 }
 
-/// A node that credits were wanted of is not connected, or has fewer slots by now than were wanted.
+/// A requested node is not connected, or now has fewer slots than were requested.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct NodeUnavailable;
 
 impl Credits {
-    /// One credit of each node named (at least one; a node may be named several times), in that order, as soon as all are free at
-    /// once. Dropping the future gives up the turn.
+    /// Waits until one credit per entry of `nodes` is free at once, and returns them in that order. `nodes` must not be empty, and may repeat a node. Dropping the future leaves the queue.
     pub(crate) async fn acquire_all(
         self: &Arc<Self>,
         nodes: &[NodeId],
@@ -93,12 +88,12 @@ impl Credits {
         granted.await.map_err(|_| NodeUnavailable)
     }
 
-    /// How many slots a node has granted altogether.
+    /// Returns the total number of slots that a node has granted.
     pub(crate) fn slots_of(&self, node: NodeId) -> usize {
         self.table.lock().nodes.get(&node).map_or(0, |known| known.slots)
     }
 
-    /// A connection stands, with these slots.
+    /// Registers a new connection and its slots.
     pub(super) fn open(self: &Arc<Self>, link: Arc<Link>, slots: &[Remote]) {
         let free = slots.iter().enumerate().map(|(slot, remote)| (slot as u16, *remote)).collect();
         let served = {
@@ -113,7 +108,7 @@ impl Credits {
         deliver(served);
     }
 
-    /// A node has no connection from now on until its slots are wanted. `false`, and nothing changes, when somebody waits for them.
+    /// Marks a node as dormant until its slots are requested. Returns false, and changes nothing, if a request is waiting for them.
     pub(super) fn set_dormant(&self, node: NodeId, dormancy: &Arc<Dormancy>) -> bool {
         let mut table = self.table.lock();
         if table.queue.first(node).is_some() {
@@ -125,12 +120,12 @@ impl Credits {
         true
     }
 
-    /// A connection ended: who waits for the node is told, and those behind them may be served.
+    /// Handles a closed connection: fails the node's waiters, which may unblock those behind them.
     pub(super) fn close(self: &Arc<Self>, link: &Link) {
         self.remove_node(link.node(), |at| at.is(link));
     }
 
-    /// A node that rested cannot be connected: as if its connection had ended.
+    /// Handles a failure to reconnect a dormant node, like a closed connection.
     pub(super) fn wake_failed(self: &Arc<Self>, node: NodeId) {
         self.remove_node(node, |at| matches!(at, LinkState::Dormant(_)));
     }
@@ -151,7 +146,7 @@ impl Credits {
         deliver(served);
     }
 
-    /// A slot may be written to again.
+    /// Returns a slot to the free list.
     pub(super) fn put(self: &Arc<Self>, link: &Link, slot: u16, remote: Remote) {
         let served = {
             let mut table = self.table.lock();
@@ -164,13 +159,13 @@ impl Credits {
         deliver(served);
     }
 
-    /// Credits that are free now.
+    /// Returns the number of free credits on all nodes.
     pub(crate) fn free_count(&self) -> usize {
         self.table.lock().nodes.values().map(|known| known.free.len()).sum()
     }
 }
 
-/// A place in the queue; when it is given up, those behind it may be served.
+/// A position in the wait queue. Dropping it may unblock later waiters.
 struct QueueGuard<'a> {
     credits: &'a Arc<Credits>,
     number: u64,
@@ -187,7 +182,7 @@ impl Drop for QueueGuard<'_> {
     }
 }
 
-/// Outside the lock: what a waiter that has gone does not take comes back by being dropped, which takes the lock.
+/// Must be called outside the lock: if a waiter is gone, its credits are dropped, which takes the lock.
 fn deliver(served: Vec<Allocation>) {
     for (grant, credits) in served {
         drop(grant.send(credits));
@@ -195,8 +190,7 @@ fn deliver(served: Vec<Allocation>) {
 }
 
 impl Table {
-    /// Serves whom it can, after something changed at some nodes: credits came, or somebody left the queue. Who wants more than can ever be free at
-    /// once is told, and holds nobody up.
+    /// Serves waiters after credits were returned, or a waiter left, at the `changed` nodes. A waiter that can never be satisfied fails, so that it does not block others.
     fn serve(&mut self, owner: &Arc<Credits>, mut changed: Vec<NodeId>) -> Vec<Allocation> {
         let mut served = Vec::new();
         while let Some(node) = changed.pop() {
@@ -213,7 +207,7 @@ impl Table {
         served
     }
 
-    /// Whether each node has as many slots as are wanted of it, free or not. The connection that replaces another one may have fewer.
+    /// Returns whether each node has as many slots as requested, free or not. A new connection may have fewer than the previous one.
     fn has_slots_for(&self, nodes: &[NodeId]) -> bool {
         nodes.iter().all(|node| {
             let requested = nodes.iter().filter(|other| *other == node).count();
@@ -224,7 +218,7 @@ impl Table {
     }
 }
 
-/// A credit for each node named, or none.
+/// Takes one credit per entry of `nodes`, or none at all.
 fn take(
     free: &mut HashMap<NodeId, NodeCredits>,
     nodes: &[NodeId],
@@ -249,12 +243,12 @@ fn take(
 }
 
 impl Credit {
-    /// What the record will go by.
+    /// Returns the transport that will carry the record.
     pub(crate) fn provider(&self) -> Provider {
         self.link.provider()
     }
 
-    /// Writes a record for a target into the slot. The answer, or the failure, comes to the inbox under `tag`; an error is one of posting.
+    /// Writes a record for `target` into the slot. The response or failure is delivered to `inbox` under `tag`. An error here means that posting failed.
     pub(crate) fn post(
         mut self,
         target: TargetId,
@@ -263,7 +257,7 @@ impl Credit {
         tag: usize,
     ) -> Result<(), NodeError> {
         match self.link.store(target, self.slot, self.remote, record, inbox, tag) {
-            // Nothing was posted: the slot is as it was, and comes back with `self`.
+            // Nothing was posted, so the slot is unused, and dropping `self` returns it.
             Err(failure @ NodeError::Busy) => Err(failure),
             posted => {
                 self.owner = None;
@@ -289,7 +283,7 @@ mod tests {
     use std::task::Poll;
     use tenfour_rdma::{ClusterKey, ConnectOptions, Domain, DomainConfig, Endpoint};
 
-    /// A node that grants so many slots.
+    /// Connects a node that grants `slots` slots.
     async fn open(credits: &Arc<Credits>, node: u32, slots: usize) -> Arc<Link> {
         let config = DomainConfig::new(Provider::Tcp, "credits", ClusterKey::generate(), 1 << 20);
         let domain = Domain::open(config).unwrap();
@@ -355,7 +349,7 @@ mod tests {
         open(&credits, 1, 1).await;
         assert!(matches!(poll!(&mut two), Poll::Ready(Err(NodeUnavailable))));
         assert!(matches!(poll!(&mut one), Poll::Ready(Ok(_))));
-        // So is who comes now, and had seen two.
+        // A new request that still assumes two slots fails as well.
         assert!(matches!(
             poll!(pin!(credits.acquire_all(&[NodeId(1), NodeId(1)]))),
             Poll::Ready(Err(NodeUnavailable))

@@ -1,9 +1,8 @@
-//! Nodes without a connection until somebody wants one: a gateway of a large cluster is connected to the nodes that it uses.
+//! Dormant nodes, which are connected only on demand: in a large cluster, a gateway connects only to the nodes that it uses.
 //!
-//! Each connection takes memory here, and staging slots at the node that other gateways then lack. In a small cluster all nodes stay connected.
+//! Each connection costs memory here, and staging slots on the node that other gateways then lack. In a small cluster all nodes stay connected.
 //!
-//! Invariant: a node that rests counts as one that answers, so nothing avoids it. Who wants staging slots of it, or reads from it, wakes it; only
-//! when it cannot be connected it is absent.
+//! Invariant: a dormant node counts as responsive, so nothing avoids it. Acquiring its staging slots or reading from it wakes it, and it becomes absent only if connecting fails.
 
 use parking_lot::Mutex;
 use std::sync::Arc;
@@ -11,16 +10,16 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 
-/// Up to so many nodes all stay connected.
+/// In clusters of up to this many nodes, all stay connected.
 pub(super) const ALWAYS_CONNECTED_MAX: usize = 64;
-/// A connection that nobody has used for so long is closed.
+/// A connection that is unused for this long is closed.
 pub(super) const IDLE_TIMEOUT: Duration = Duration::from_mins(10);
 
-/// Whether one node rests.
+/// The dormancy state of one node.
 pub(super) struct Dormancy {
     state: Mutex<State>,
     woken: Notify,
-    /// Of all nodes.
+    /// Number of dormant nodes, shared by all of them.
     dormant_count: Arc<AtomicUsize>,
 }
 
@@ -28,7 +27,7 @@ pub(super) struct Dormancy {
 enum State {
     Awake,
     Dormant,
-    /// It is being connected since.
+    /// Connecting since the given time.
     Waking(Instant),
 }
 
@@ -47,7 +46,7 @@ impl Dormancy {
         }
     }
 
-    /// It is connected, or cannot be. Whether it had rested.
+    /// Called when connecting has succeeded or failed. Returns whether the node was dormant.
     pub(super) fn leave(&self) -> bool {
         let was_dormant: bool = std::mem::replace(&mut *self.state.lock(), State::Awake) != State::Awake;
         if was_dormant {
@@ -56,7 +55,7 @@ impl Dormancy {
         was_dormant
     }
 
-    /// Has it connected, if it rests.
+    /// Starts connecting if the node is dormant.
     pub(super) fn wake(&self) {
         let mut state = self.state.lock();
         if *state == State::Dormant {
@@ -65,7 +64,7 @@ impl Dormancy {
         }
     }
 
-    /// Until somebody wants it.
+    /// Waits for `wake` if the node is dormant.
     pub(super) async fn woken(&self) {
         while *self.state.lock() == State::Dormant {
             self.woken.notified().await;
@@ -76,7 +75,7 @@ impl Dormancy {
         *self.state.lock() != State::Awake
     }
 
-    /// Whether it has not been connected for so long since somebody wanted it.
+    /// Whether the node was woken more than `after` ago and is still not connected.
     pub(super) fn is_late(&self, after: Duration) -> bool {
         matches!(*self.state.lock(), State::Waking(since) if since.elapsed() > after)
     }

@@ -1,8 +1,6 @@
-//! How full the targets are, as their nodes have told the metadata service: a hint by which new stripes go where there is room, so that no disk is
-//! full long before the others.
+//! Tracks how full the targets are, as their nodes report to the metadata service. Placement uses this as a hint, so that no disk fills up long before the others.
 //!
-//! Placement groups give each target slots by its weight. Disks still fill unevenly: weights are whole GiB, draws are draws, and a disk may hold
-//! other things. Only who is clearly fuller than the others is spared, or a few placement groups would have all the load.
+//! Placement groups give each target slots by weight, but disks still fill unevenly: weights are whole GiB, placement is random, and a disk may hold other data. Only targets that are clearly fuller than average are avoided; otherwise a few placement groups would get all the load.
 
 use super::Nodes;
 use std::collections::HashMap;
@@ -15,20 +13,20 @@ use tenfour_types::shard_service::TargetStatus;
 use tenfour_types::{Scaled, TargetId};
 use tokio::time::{sleep, timeout};
 
-/// How often it is asked for at the least: the answer names every disk of the cluster.
+/// Maximum interval between refreshes. The response lists every disk in the cluster.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(15);
-/// A target that turns out to be full has it asked for at once, but not more often than this.
+/// Minimum interval between refreshes. A target that turns out to be full triggers an early one.
 const MIN_REFRESH_INTERVAL: Duration = Duration::from_secs(5);
-/// A target is this many parts.
+/// Fill is measured in this many units per target.
 const FILL_UNITS: u64 = 64;
-/// So many parts more than all together may be used before a target is spared.
+/// A target may be this many units above the cluster average before it is avoided.
 const TOLERATED_EXCESS_UNITS: u64 = 2;
 
-/// How full the targets are.
+/// The fill level of each target.
 #[derive(Default)]
 pub(crate) struct DiskFill {
     free: HashMap<TargetId, u64>,
-    /// Those that are clearly fuller than all together, and by how much.
+    /// Targets that are clearly fuller than average, with their excess in units.
     fuller: HashMap<TargetId, u64>,
 }
 
@@ -50,32 +48,32 @@ impl DiskFill {
         }
     }
 
-    /// How much of a target is free, in parts: at least one, since it is only what was heard last.
+    /// Returns a target's free space in units. At least 1, because the data may be stale.
     pub(crate) fn free(&self, target: TargetId) -> u64 {
         self.free.get(&target).copied().unwrap_or(FILL_UNITS)
     }
 
-    /// How much fuller than all together it is, in parts; 0 when that is not worth minding.
+    /// Returns how many units a target is above the tolerated fill; 0 if it is within it.
     pub(crate) fn excess(&self, target: TargetId) -> u64 {
         self.fuller.get(&target).copied().unwrap_or(0)
     }
 }
 
-/// Keeps it up to date.
+/// Refreshes the fill levels periodically.
 pub(super) async fn watch(nodes: Nodes, metadata: Metadata) {
     loop {
         if let Some(fill) = fetch(&metadata).await {
             nodes.shared.fill.store(fill.into());
         }
         sleep(MIN_REFRESH_INTERVAL.scaled()).await;
-        // Gateways that were started together do not ask together.
+        // Add jitter, so that gateways that started together do not query together.
         let max_wait: Duration = REFRESH_INTERVAL - MIN_REFRESH_INTERVAL;
         let delay: Duration = max_wait / 2 + jitter(max_wait / 2, rand::random());
         let _ = timeout(delay.scaled(), nodes.shared.disk_full.notified()).await;
     }
 }
 
-/// While the cluster is upgraded its whole status has to do, which is many times as long.
+/// Fetches the fill levels. During an upgrade, falls back to the full cluster status, which is much larger.
 async fn fetch(metadata: &Metadata) -> Option<DiskFill> {
     let is_supported: bool = CLUSTER_QUERIES.level_of(&ClusterQuery::Targets) <= metadata.level();
     let query = if is_supported { ClusterQuery::Targets } else { ClusterQuery::Status };

@@ -1,7 +1,6 @@
-//! Where the answers of one fan-out or one gather arrive.
+//! Collects the responses of one fan-out or gather.
 //!
-//! Fourteen answers wake their waiter once, not fourteen times: it says how many it wants, and only a failure wakes it before.
-//! Invariant: nothing that was delivered is lost, also when a wait is given up.
+//! The waiter states how many responses it needs, so fourteen responses wake it once rather than fourteen times. Only a failure wakes it earlier. Invariant: no delivered response is lost, even if a wait is cancelled.
 
 use parking_lot::Mutex;
 use std::future::poll_fn;
@@ -25,7 +24,7 @@ impl<T> Inbox<T> {
         Arc::new(Self { state: Mutex::new(state) })
     }
 
-    /// An answer; an urgent one does not wait for the others.
+    /// Adds a response. An urgent one wakes the waiter at once.
     pub(crate) fn deliver(&self, response: T, urgent: bool) {
         let waker = {
             let mut state = self.state.lock();
@@ -38,7 +37,7 @@ impl<T> Inbox<T> {
         }
     }
 
-    /// Everything that arrived, when it is at least so much or something of it is urgent.
+    /// Waits until `at_least` responses or an urgent one have arrived, and takes them all.
     pub(crate) async fn take(&self, at_least: usize) -> Vec<T> {
         poll_fn(|context| {
             let mut state = self.state.lock();
@@ -55,7 +54,7 @@ impl<T> Inbox<T> {
         .await
     }
 
-    /// Everything that arrived so far.
+    /// Takes all responses that have arrived, without waiting.
     pub(crate) fn take_now(&self) -> Vec<T> {
         let mut state = self.state.lock();
         state.urgent = false;

@@ -1,7 +1,6 @@
-//! One connection to a node while it stands: requests that are on their way, and their answers.
+//! A live connection to a node: tracks requests in flight and delivers their responses.
 //!
-//! A request that nobody waits for any more stays here until it is answered: the memory that the node may still write to belongs to it
-//! so long, and revoking that under a node that writes late would cost the whole connection.
+//! An abandoned request stays here until its response arrives, because it owns memory that the node may still write to. Revoking that grant under a late write would break the whole connection.
 
 use super::Inbox;
 use super::outstanding::{Late, Outstanding, RequestKind};
@@ -20,34 +19,30 @@ use tenfour_types::shard_service::{FromNode, ShardError, ShardRef, ShardTable, T
 use tenfour_types::{Epoch, Level, NodeId, TargetId, Wire};
 use tokio::sync::oneshot;
 
-/// Requests to one node that are not answered yet, beside its slots; more fail as busy.
+/// Maximum number of outstanding requests per node, excluding stores. Further ones fail with `Busy`.
 const REQUESTS_MAX: usize = 128;
 
-/// Why a request to a node came to nothing.
+/// Why a request to a node failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum NodeError {
-    /// The connection broke, or is not there.
     #[error("lost the connection to the node")]
     Disconnected,
-    /// Too much is on its way to the node already.
     #[error("too many outstanding requests to the node")]
     Busy,
-    /// The node said no.
     #[error("the node returned an error: {0}")]
     Rejected(#[from] ShardError),
 }
 
-/// Proof that a node answered that a record is durable. Made from that answer, and nowhere else.
+/// Proof that a node acknowledged a record as durable. Constructed only from that acknowledgement.
 #[derive(Debug)]
 pub(crate) struct Stored(());
 
-/// The answer to a store.
 pub(crate) struct StoreResponse {
     pub(crate) tag: usize,
     pub(crate) result: Result<Stored, NodeError>,
 }
 
-/// The answer to a fetch: bytes that the node wrote into our memory, and what to verify them with.
+/// The response to a fetch: the memory that the node wrote to, and the table to verify it with.
 pub(crate) struct FetchResponse {
     pub(crate) tag: usize,
     pub(crate) result: Result<(Grant, ShardTable), NodeError>,
@@ -64,7 +59,7 @@ struct State {
     requests: HashMap<u32, PendingRequest>,
     last_request: u32,
     outstanding: Outstanding,
-    /// When it was used last.
+    /// Time of the last request other than a probe.
     last_used: Instant,
     probing: bool,
     dead: bool,
@@ -75,7 +70,7 @@ struct PendingStore {
     inbox: Arc<Inbox<StoreResponse>>,
     tag: usize,
     since: Instant,
-    /// Held, not awaited: the node's answer tells the same for less.
+    /// Held but not awaited: the node's response gives the same information more cheaply.
     _completion: Option<Completion<()>>,
 }
 
@@ -86,17 +81,17 @@ struct PendingRequest {
     _completion: Option<Completion<()>>,
 }
 
-/// Who wants the answer to a request.
+/// The recipient of a response.
 pub(crate) enum Waiter {
-    /// A fetch, with the memory it is to land in.
+    /// A fetch, with its destination memory.
     Fetch { grant: Grant, inbox: Arc<Inbox<FetchResponse>>, tag: usize },
-    /// Anything else.
+    /// Any other request.
     Call(oneshot::Sender<FromNode>),
-    /// A sign of life.
+    /// A liveness probe.
     Probe,
 }
 
-/// How long an answer took, and to what.
+/// The latency of a response, by kind of request.
 pub(super) enum ResponseLatency {
     Store(Duration),
     Fetch(Duration),
@@ -104,7 +99,7 @@ pub(super) enum ResponseLatency {
 }
 
 impl Link {
-    /// A node that has just granted so many slots.
+    /// `slots` is the number of staging slots that the node granted.
     pub(super) fn new(node: NodeId, connection: Connection, slots: usize) -> Self {
         let state = State {
             stores: HashMap::new(),
@@ -122,18 +117,17 @@ impl Link {
         self.node
     }
 
-    /// What carries it.
     pub(crate) fn provider(&self) -> Provider {
         self.connection.provider()
     }
 
-    /// Whether everything that was asked over it has been answered.
+    /// Whether no requests are outstanding.
     pub(super) fn is_idle(&self) -> bool {
         let state = self.state.lock();
         state.stores.is_empty() && state.requests.is_empty()
     }
 
-    /// Whether nobody has asked anything over it for so long, and everything is answered.
+    /// Whether the link is idle and has not been used for `after`.
     pub(super) fn is_unused(&self, after: Duration) -> bool {
         self.is_idle() && self.state.lock().last_used.elapsed() >= after
     }
@@ -146,17 +140,17 @@ impl Link {
         &self.connection
     }
 
-    /// Who has owed answers for so long and given none; stores count only with `stores`.
+    /// Reports whether the node or its targets have left requests without a response for `after`. Stores count only if `stores` is set.
     pub(super) fn late(&self, after: Duration, stores: bool) -> Late {
         self.state.lock().outstanding.late(after, stores, Instant::now())
     }
 
-    /// Whether nothing at all has come for so long, though something was asked.
+    /// Whether nothing has been received for `after` despite outstanding requests.
     pub(super) fn is_silent(&self, after: Duration) -> bool {
         self.state.lock().outstanding.is_silent(after, Instant::now())
     }
 
-    /// Writes a record for a target to a slot.
+    /// Writes a record for `target` into a staging slot.
     pub(super) fn store(
         &self,
         target: TargetId,
@@ -175,7 +169,7 @@ impl Link {
             let store = PendingStore { target, inbox: inbox.clone(), tag, since: now, _completion: None };
             state.stores.insert(slot, store);
         }
-        // `None`: the send queue is full, which ours is only behind a node that takes nothing off it.
+        // `None` means that the send queue is full, which happens only if the node has stopped draining it.
         let posted = self.connection.post_write(record, to, Some(u32::from(slot))).now_or_never();
         let failure = match posted {
             Some(Ok(completion)) => {
@@ -187,14 +181,13 @@ impl Link {
             Some(Err(_)) => NodeError::Disconnected,
             None => NodeError::Busy,
         };
-        // When it is not there any more, the connection has just ended and the inbox was told.
+        // If the entry is gone, the connection has just failed and the inbox was already notified.
         let mut state = self.state.lock();
         state.outstanding.cancel(RequestKind::Store(target));
         if state.stores.remove(&slot).is_some() { Err(failure) } else { Ok(()) }
     }
 
-    /// Asks for payload bytes of a shard, to be written to the beginning of `buffer`: by the map of an epoch, in words of the cluster's level.
-    /// The node need not have verified what comes.
+    /// Asks the node to write a range of a shard's payload to the start of `buffer`. `epoch` is that of the map used, and `level` selects the message format. The data may arrive unverified.
     pub(crate) fn fetch(
         &self,
         shard: ShardRef,
@@ -205,7 +198,7 @@ impl Link {
         tag: usize,
     ) -> Result<(), NodeError> {
         let (offset, bytes) = (range.start as u32, range.len() as u32);
-        // A disk may hang for any time, and the node writes when it has recovered.
+        // The grant has no deadline: a disk may hang indefinitely, and the node writes once it recovers.
         let grant = self.connection.grant_write(buffer, 0..range.len(), WHILE_CONNECTED);
         let grant = grant
             .map_err(|error| if error.is_retryable() { NodeError::Busy } else { NodeError::Disconnected })?;
@@ -222,19 +215,19 @@ impl Link {
         })
     }
 
-    /// Asks the node something, and waits for what it says.
+    /// Sends a request and waits for the response.
     pub(crate) async fn call(&self, message: impl FnOnce(u32) -> ToNode) -> Result<FromNode, NodeError> {
         let (response, receiver) = oneshot::channel();
         self.send_request(RequestKind::Node, Waiter::Call(response), message)?;
         receiver.await.map_err(|_| NodeError::Disconnected)
     }
 
-    /// Asks for a sign of life, unless that was done already.
+    /// Sends a liveness probe, unless one is outstanding.
     pub(super) fn probe(&self) {
         if std::mem::replace(&mut self.state.lock().probing, true) {
             return;
         }
-        // What cannot be asked is known to be silent anyway.
+        // If the probe cannot be sent, the node is already known to be unresponsive.
         let _ = self.send_request(RequestKind::Node, Waiter::Probe, |request| ToNode::Status { request });
     }
 
@@ -276,7 +269,7 @@ impl Link {
         if state.requests.remove(&number).is_some() { Err(failure) } else { Ok(()) }
     }
 
-    /// The record that was written to a slot is durable, or not.
+    /// Delivers the result of the store in `slot`.
     pub(super) fn complete_store(&self, slot: u16, result: Result<(), ShardError>) -> ResponseLatency {
         let store = {
             let mut state = self.state.lock();
@@ -293,7 +286,7 @@ impl Link {
         ResponseLatency::Store(store.since.elapsed())
     }
 
-    /// The answer to a request.
+    /// Delivers the response to request `number`.
     pub(super) fn complete_request(&self, number: u32, message: FromNode) -> ResponseLatency {
         let pending = {
             let mut state = self.state.lock();
@@ -320,14 +313,14 @@ impl Link {
                     true,
                 );
             }
-            // Whoever asked may have gone.
+            // The caller may have stopped waiting.
             (Waiter::Call(response), message) => drop(response.send(message)),
             (Waiter::Probe, _) => {}
         }
         ResponseLatency::Other
     }
 
-    /// Lets go of a fetch and its memory before the node has answered: a planted bug, and nobody else, does that.
+    /// Releases a fetch and its memory before the node has responded. Used only as a deliberately planted bug.
     pub(crate) fn release_fetch_early(&self, inbox: &Arc<Inbox<FetchResponse>>, tag: usize) {
         let matches = |pending: &mut PendingRequest| match &pending.waiter {
             Waiter::Fetch { inbox: pending_inbox, tag: number, .. } => {
@@ -342,7 +335,7 @@ impl Link {
         drop(removed);
     }
 
-    /// The connection ended: everyone who waits is told.
+    /// Marks the connection dead and fails all outstanding requests.
     pub(super) fn fail(&self) {
         let (stores, requests) = {
             let mut state = self.state.lock();

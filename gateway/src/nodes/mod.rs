@@ -1,8 +1,6 @@
-//! The storage nodes as this gateway sees them: one connection each, kept up in the background, its staging credits, and who is
-//! absent, late or full right now.
+//! This gateway's view of the storage nodes: one connection each, maintained in the background, with staging credits and the nodes that are currently absent, late or full.
 //!
-//! What the map says and what is seen here are different things: a node that the map calls up is still absent for this gateway
-//! while there is no connection. Nothing here decides where a shard belongs.
+//! This view is independent of the map: a node that the map shows as up is absent for this gateway while it has no connection. Shard placement is not decided here.
 
 mod credits;
 mod dormancy;
@@ -42,44 +40,43 @@ use tenfour_types::{ClusterId, Epoch, NodeId, Scaled, ShardIndex, StripeRow, Tar
 use tokio::sync::{Notify, mpsc};
 use tokio::task::JoinHandle;
 
-/// How often the map is looked at for nodes that came or went, and late nodes are asked how they are.
+/// Interval at which the map is polled for added or removed nodes, and late nodes are probed.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// In a large cluster requests share what was seen of its nodes, for so long: each would lock a thousand connections otherwise.
+/// How long requests share a cached health view in a large cluster. Otherwise each request would lock a thousand connections.
 const VIEW_CACHE_TTL: Duration = Duration::from_millis(5);
-/// Who reads waits so long for nodes that rest to be connected, and then does without those that are not.
+/// How long a read waits for dormant nodes to connect before it proceeds without them.
 const WAKE_TIMEOUT: Duration = Duration::from_millis(250);
 const WAKE_POLL_INTERVAL: Duration = Duration::from_millis(1);
-/// A connection stands after so long, with its slots, or is given up.
+/// Time limit for establishing a connection, and for receiving its slots.
 const CONNECT_DEADLINE: Duration = Duration::from_secs(3);
 
 pub(crate) struct NodesConfig {
     pub(crate) cluster: ClusterId,
     pub(crate) down_after: Duration,
-    /// How often a node that is reached by less than its best endpoint is tried at the better ones.
+    /// Interval at which better endpoints are retried for a node that is connected over a fallback.
     pub(crate) upgrade_interval: Duration,
     pub(crate) stores: LatencyTracker,
     pub(crate) fetches: LatencyTracker,
 }
 
-/// Who answers, at one moment.
+/// A snapshot of which nodes and targets are responsive.
 #[derive(Clone, Default)]
 pub(crate) struct HealthView(Arc<HealthSnapshot>);
 
-/// All in order of their ids.
+/// All lists are sorted by id.
 #[derive(Default)]
 struct HealthSnapshot {
     connected: Vec<NodeId>,
-    /// Those of which nothing at all was heard for longer than a hedge takes.
+    /// Nodes that have been silent for longer than the hedge threshold.
     late: Vec<NodeId>,
-    /// Targets of which nothing was heard for so long, whatever their nodes say.
+    /// Targets that have been silent that long, even if their nodes respond.
     late_targets: Vec<TargetId>,
-    /// Nodes that are late or have such targets.
+    /// Number of nodes that are late or have late targets.
     slow_nodes: usize,
 }
 
 impl HealthView {
-    /// Whether a target of a node is worth asking first. When more nodes are slow than a stripe can lose, and more than a third, it is not
-    /// they who are.
+    /// Whether a target should be tried first. Lateness is ignored if the slow nodes exceed both the parity count and a third of all nodes, since the cause is then elsewhere.
     pub(crate) fn is_ready(&self, node: NodeId, target: TargetId) -> bool {
         let snapshot: &HealthSnapshot = &self.0;
         let is_late = snapshot.late.binary_search(&node).is_ok()
@@ -88,7 +85,7 @@ impl HealthView {
         self.is_connected(node) && (!is_late || snapshot.slow_nodes > slow_max)
     }
 
-    /// So many nodes, by their numbers from 0 on.
+    /// Returns a view in which nodes `0..nodes` are connected.
     #[cfg(test)]
     pub(crate) fn all_connected(nodes: u32) -> Self {
         Self(Arc::new(HealthSnapshot {
@@ -97,13 +94,13 @@ impl HealthView {
         }))
     }
 
-    /// Whether it may answer, after a while.
+    /// Whether the node is connected or dormant, even if it is late.
     pub(crate) fn is_connected(&self, node: NodeId) -> bool {
         self.0.connected.binary_search(&node).is_ok()
     }
 }
 
-/// The registry. A clone is the same one.
+/// The registry of node connections. Clones share state.
 #[derive(Clone)]
 pub(crate) struct Nodes {
     shared: Arc<Shared>,
@@ -111,14 +108,14 @@ pub(crate) struct Nodes {
 
 pub(crate) struct Shared {
     config: NodesConfig,
-    /// Of several links to a node, other gateways begin with others.
+    /// Random offset into a node's links, so that gateways spread over them.
     link_offset: usize,
     domain: Domain,
     credits: Arc<Credits>,
     peers: RwLock<HashMap<NodeId, Arc<Peer>>>,
-    /// Of these, how many rest.
+    /// Number of dormant peers.
     dormant: Arc<AtomicUsize>,
-    /// What was seen last for who writes, and for who reads.
+    /// Cached views for writes and for reads.
     cached_views: [Mutex<Option<(Instant, HealthView)>>; 2],
     rejections: RecentRejections,
     fill: ArcSwap<DiskFill>,
@@ -161,7 +158,7 @@ impl Nodes {
         nodes
     }
 
-    /// Waits until every node that the map calls up is connected, but not for ever.
+    /// Waits up to `max_wait` until every node that the map shows as up is ready.
     pub(crate) async fn wait_for_connections(&self, max_wait: Duration) {
         let deadline = Instant::now() + max_wait;
         while self.ready_count() < self.shared.peers.read().values().filter(|peer| peer.is_expected()).count()
@@ -180,7 +177,7 @@ impl Nodes {
         self.shared.peers.read().values().filter(is_responsive).count()
     }
 
-    /// Has the nodes connected that a stripe's shards are read from, if some rest, and waits for them, but not for long.
+    /// Wakes the dormant nodes that hold a stripe's shards, and waits up to `WAKE_TIMEOUT` for them to connect.
     pub(crate) async fn wake_holders(&self, map: &ClusterMap, row: &StripeRow) {
         let dormant = self.start_waking(map, row);
         let until = Instant::now() + WAKE_TIMEOUT.scaled();
@@ -189,7 +186,7 @@ impl Nodes {
         }
     }
 
-    /// The same without a wait: whether none of them rests.
+    /// Like `wake_holders`, but does not wait. Returns `true` if no holder is dormant.
     pub(crate) fn are_holders_awake(&self, map: &ClusterMap, row: &StripeRow) -> bool {
         self.start_waking(map, row).is_empty()
     }
@@ -208,7 +205,7 @@ impl Nodes {
         dormant
     }
 
-    /// The connection to a node, if there is one. A node that rests is connected for whoever asks again.
+    /// Returns the connection to a node, if any. A dormant node is woken, so that a later call may succeed.
     pub(crate) fn link(&self, node: NodeId) -> Option<Arc<Link>> {
         let peers = self.shared.peers.read();
         let peer: &Arc<Peer> = peers.get(&node)?;
@@ -219,18 +216,18 @@ impl Nodes {
         link
     }
 
-    /// Who may be written to now. Who owes an answer and was silent for longer than two hedge delays is late.
+    /// Returns the view for writes. A node is late after two hedge delays of silence with a request outstanding.
     pub(crate) fn view(&self) -> HealthView {
         let late_after: Duration = 2 * self.store_hedge_delay().max(self.fetch_hedge_delay());
         self.cached_view(0, || self.compute_view(late_after, true))
     }
 
-    /// The same in the middle of a fan-out, when those that are well have answered: half a delay of silence tells.
+    /// Returns the view during a fan-out. Healthy nodes have responded by then, so half a hedge delay of silence counts as late.
     pub(crate) fn view_while_writing(&self) -> HealthView {
         self.compute_view(self.store_hedge_delay() / 2, true)
     }
 
-    /// Who may be read from now.
+    /// Returns the view for reads.
     pub(crate) fn view_for_reading(&self) -> HealthView {
         self.cached_view(1, || self.compute_view(2 * self.fetch_hedge_delay(), false))
     }
@@ -239,7 +236,7 @@ impl Nodes {
         if self.shared.peers.read().len() <= ALWAYS_CONNECTED_MAX {
             return compute();
         }
-        // Who comes meanwhile waits for what this one sees.
+        // Hold the lock while computing, so that concurrent callers share the result.
         let mut snapshot = self.shared.cached_views[slot].lock();
         match &*snapshot {
             Some((since, view)) if since.elapsed() < VIEW_CACHE_TTL => view.clone(),
@@ -247,7 +244,7 @@ impl Nodes {
         }
     }
 
-    /// A node that is taken for down is late in any case, until it answers.
+    /// `late_after` is capped at `down_after`, so a node that is considered down is always late until it responds.
     fn compute_view(&self, late_after: Duration, stores: bool) -> HealthView {
         let late_after = late_after.min(self.shared.config.down_after);
         let mut view = HealthSnapshot::default();
@@ -277,17 +274,17 @@ impl Nodes {
         &self.shared.credits
     }
 
-    /// After so long a store is overdue.
+    /// Time after which a store is overdue.
     pub(crate) fn store_hedge_delay(&self) -> Duration {
         self.shared.config.stores.hedge_delay()
     }
 
-    /// After so long a fetch is overdue.
+    /// Time after which a fetch is overdue.
     pub(crate) fn fetch_hedge_delay(&self) -> Duration {
         self.shared.config.fetches.hedge_delay()
     }
 
-    /// The target refused a shard.
+    /// Records that a target rejected a shard.
     pub(crate) fn record_rejection(&self, target: TargetId, error: ShardError) {
         self.shared.rejections.record(target, error);
         if error == ShardError::TargetFull {
@@ -295,13 +292,13 @@ impl Nodes {
         }
     }
 
-    /// A shard came damaged: its node, which need not know, is to verify its copy.
+    /// Asks a node to verify its copy of a shard that arrived damaged, since the node may be unaware of the damage.
     pub(crate) fn recheck(&self, node: NodeId, shard: ShardRef) {
-        // An error: enough others wait.
+        // Drop the report if the queue is full.
         let _ = self.shared.suspects.try_send((node, shard));
     }
 
-    /// The targets that refused a shard a moment ago, and why.
+    /// Returns the targets that recently rejected a shard, with the reasons.
     pub(crate) fn rejecting_targets(&self) -> BTreeMap<TargetId, RejectReason> {
         self.shared.rejections.current()
     }
@@ -311,7 +308,7 @@ impl Nodes {
         self.shared.fill.load_full()
     }
 
-    /// Ends all connections.
+    /// Stops the background tasks and closes all connections.
     pub(crate) async fn stop(&self) {
         for task in std::mem::take(&mut *self.shared.tasks.lock()) {
             task.abort();
@@ -324,7 +321,7 @@ impl Nodes {
         }
     }
 
-    /// Begins connections to nodes that came, ends those to nodes that went.
+    /// Starts peers for added nodes, and drops those of removed ones.
     fn apply_map(&self, map: &ClusterMap) {
         let mut peers = self.shared.peers.write();
         let may_go_dormant: bool = map.nodes.len() > ALWAYS_CONNECTED_MAX;
@@ -346,7 +343,7 @@ impl Nodes {
     }
 }
 
-/// Follows the map, and asks nodes that are late how they are: who answers is ready again, but for the targets that do not.
+/// Follows the map and probes late nodes. A node that responds is ready again, except for its unresponsive targets.
 async fn monitor(nodes: Nodes, metadata: Metadata) {
     let mut known: Option<Epoch> = None;
     let mut ticks = tokio::time::interval(POLL_INTERVAL);

@@ -1,41 +1,41 @@
-//! The answers that a node owes, and who is late with them: a disk can hang for minutes while its node and the other disks there are well.
+//! Tracks a node's outstanding requests to detect late nodes and targets. A disk can hang for minutes while its node and the other disks are healthy.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 use tenfour_types::TargetId;
 
-/// Who is asked for what. Apart, since a disk that hangs in a flush may read well.
+/// Stores and fetches are tracked separately, since a disk that hangs in a flush may still serve reads.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub(super) enum RequestKind {
     Store(TargetId),
     Fetch(TargetId),
-    /// Anything that is no single target's.
+    /// A request that is not specific to a target.
     Node,
 }
 
 struct PendingCount {
     count: usize,
-    /// When one of its kind came last, or was asked for after all had come.
+    /// Time of the last response of this kind, or of the request that ended an idle period.
     since: Instant,
 }
 
 pub(super) struct Outstanding {
     slots: usize,
     pending: HashMap<RequestKind, PendingCount>,
-    /// When anything was answered last.
+    /// Time of the last response of any kind.
     last_response: Option<Instant>,
 }
 
-/// Who has owed answers for too long, and given none.
+/// Whether a node, and which of its targets, are overdue with responses.
 #[derive(Default, PartialEq, Eq, Debug)]
 pub(super) struct Late {
-    /// The node as a whole.
+    /// Whether the node as a whole is late.
     pub(super) node: bool,
     pub(super) targets: Vec<TargetId>,
 }
 
 impl Outstanding {
-    /// Of a node that has so many slots for stores.
+    /// `slots` is the number of staging slots that the node granted.
     pub(super) fn new(slots: usize) -> Self {
         Self { slots, pending: HashMap::new(), last_response: None }
     }
@@ -52,7 +52,7 @@ impl Outstanding {
         self.cancel(kind);
     }
 
-    /// One answer less is expected.
+    /// Removes one outstanding request without counting it as a response.
     pub(super) fn cancel(&mut self, kind: RequestKind) {
         if let Some(pending) = self.pending.get_mut(&kind) {
             pending.count -= 1;
@@ -62,14 +62,13 @@ impl Outstanding {
         }
     }
 
-    /// Whether nothing at all has come for so long, though something was asked.
+    /// Whether nothing has been received for `after` despite outstanding requests.
     pub(super) fn is_silent(&self, after: Duration, now: Instant) -> bool {
         let is_overdue = |pending: &PendingCount| now.duration_since(pending.since) >= after;
         self.pending.values().any(|pending| is_overdue(pending) && Some(pending.since) >= self.last_response)
     }
 
-    /// Who has been silent for so long; what is owed for stores counts only with `stores`. The node is, when nothing at all was
-    /// answered since one of them was asked, or when they have taken all of its slots.
+    /// Reports what has been silent for `after`. Stores count only if `stores` is set. The node itself is late if it has sent nothing since an overdue request, or if overdue stores hold all its slots.
     pub(super) fn late(&self, after: Duration, stores: bool, now: Instant) -> Late {
         let mut late = Late::default();
         let mut used_slots = 0;
@@ -119,12 +118,12 @@ mod tests {
             [AFTER / 2, AFTER].map(|since| outstanding.is_silent(AFTER, start + since)),
             [false, true]
         );
-        // A sign of life: it is the disk.
+        // The node responds to a probe, so only the disk is late.
         outstanding.record_request(RequestKind::Node, start + AFTER);
         outstanding.record_response(RequestKind::Node, start + AFTER);
         assert_eq!(outstanding.late(AFTER, true, start + 9 * AFTER), late(false, &[HUNG]));
         assert!(!outstanding.is_silent(AFTER, start + 9 * AFTER));
-        // Until the next that is asked does not answer either.
+        // The node is late again once another request gets no response.
         outstanding.record_request(RequestKind::Fetch(HEALTHY), start + 2 * AFTER);
         assert!(outstanding.late(AFTER, false, start + 3 * AFTER).node);
         outstanding.record_response(RequestKind::Fetch(HEALTHY), start + 3 * AFTER);

@@ -1,12 +1,8 @@
-//! Which of a node's endpoints this gateway uses: the first, in the node's order of preference, that a connection can be had to. Several of one
-//! provider lead over different links: the connections to all nodes are spread over them, and each takes another one when its own fails.
+//! Chooses which of a node's endpoints to use: the first reachable one in the node's order of preference. Endpoints of one provider use different links; connections to the nodes are spread over them, and fail over between them.
 //!
-//! One that failed comes last for a while, so that a network card that is gone costs its deadline once and not at every
-//! reconnection; after that while it is tried again, and comes back. What is used, and why nothing better is, is logged once for each
-//! change. That the right node answers is proved by the handshake and by its hello, never by the address.
+//! An endpoint that failed is tried last for a while, so that a dead NIC costs one timeout rather than one per reconnection. Afterwards it is retried. Each change of endpoint is logged once, with the reasons why better ones failed. The node's identity is proved by the handshake and its hello, never by the address.
 //!
-//! An address that cannot be reached from here must not keep a node waiting that can be reached by another one. So what has alternatives gets
-//! little time at first, and after a node's restart the link that worked before is tried ahead of what failed.
+//! An unreachable address must not delay a node that is reachable at another. So endpoints that have alternatives get a short first timeout, and after a node restarts, the link that worked before is tried ahead of those that failed.
 
 use super::CONNECT_DEADLINE;
 use std::time::{Duration, Instant};
@@ -15,13 +11,13 @@ use tenfour_types::shard_service::{FromNode, Hello};
 use tenfour_types::{NodeId, Scaled, Wire};
 use tokio::time::timeout;
 
-/// A connection that breaks sooner than this says nothing good of its endpoint.
+/// A connection that breaks sooner than this counts as a failure of its endpoint.
 const MIN_HEALTHY_LIFETIME: Duration = Duration::from_secs(2);
-/// So long an endpoint has at first where there is another link of its provider.
+/// Timeout of the first attempt at an endpoint whose provider has another link.
 const FIRST_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
-/// The same for one that failed, while a node is expected back by the link that worked.
+/// Timeout for an endpoint that failed before, while the node is expected back on the link that worked.
 const RETRY_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(250);
-/// Endpoints of one node that are remembered as failing.
+/// Maximum number of failed endpoints remembered per node.
 const AVOIDED_MAX: usize = 16;
 
 /// Why no endpoint of a node works.
@@ -51,7 +47,7 @@ pub(super) enum AttemptError {
     NoGreeting,
 }
 
-/// A node that answers.
+/// An established connection and the slots that the node granted.
 pub(super) struct Connected {
     pub(super) connection: Connection,
     pub(super) slots: Vec<Remote>,
@@ -59,19 +55,19 @@ pub(super) struct Connected {
     since: Instant,
 }
 
-/// What is known of the ways to one node.
+/// Connection history of one node's endpoints.
 pub(super) struct Paths {
     node: NodeId,
-    /// Which of several links is the first choice.
+    /// Selects the preferred one of several equivalent links.
     link_offset: usize,
     avoid_for: Duration,
     /// Endpoints that failed, with the reason.
     avoided: Vec<(Endpoint, Instant, String)>,
-    /// The last that worked until its connection broke.
+    /// The last endpoint that worked until its connection broke.
     broken: Option<BrokenEndpoint>,
-    /// What was logged last.
+    /// The endpoint that was last logged.
     logged_endpoint: Option<Endpoint>,
-    /// That the node refuses this gateway was logged.
+    /// Whether the node's rejection of this gateway has been logged.
     logged_rejection: bool,
 }
 
@@ -79,7 +75,7 @@ pub(super) struct Paths {
 struct BrokenEndpoint {
     endpoint: Endpoint,
     since: Instant,
-    /// It was tried again, in vain.
+    /// Whether a retry has failed since.
     has_failed: bool,
 }
 
@@ -96,7 +92,7 @@ impl Paths {
         }
     }
 
-    /// A connection to the node by the best way there is now.
+    /// Connects to the node over the best available endpoint.
     pub(super) async fn connect(
         &mut self,
         advertised: &[String],
@@ -124,8 +120,7 @@ impl Paths {
         Err(cause)
     }
 
-    /// Endpoints in the order in which they are tried. What failed comes last; what worked until it broke comes behind the other links of its
-    /// provider, but before other providers.
+    /// Orders the endpoints for connection attempts. Failed ones come last. One whose connection broke comes after its provider's other links, but before other providers.
     fn by_preference<'a>(&self, usable: &'a [Endpoint]) -> Vec<&'a Endpoint> {
         let broken = self.recently_broken();
         let is_broken = |link: &Endpoint| broken.is_some_and(|broken| broken.endpoint == *link);
@@ -142,14 +137,14 @@ impl Paths {
         first
     }
 
-    /// How long an endpoint is waited for that is tried before `next`.
+    /// Returns the timeout for `endpoint`, given that `next` is tried after it.
     fn connect_timeout(&self, endpoint: &Endpoint, next: Option<&Endpoint>) -> Duration {
         let is_alternative = |other: &Endpoint| other != endpoint && other.provider() == endpoint.provider();
         let is_expected_elsewhere = self.recently_broken().is_some_and(|link| is_alternative(&link.endpoint));
         match self.is_avoided(endpoint) {
             true if is_expected_elsewhere => RETRY_ATTEMPT_TIMEOUT,
             false if next.is_some_and(is_alternative) => FIRST_ATTEMPT_TIMEOUT,
-            // To connect and to be greeted have a deadline each.
+            // One deadline for connecting, and one for the slot grant.
             _ => CONNECT_DEADLINE * 2,
         }
     }
@@ -158,7 +153,7 @@ impl Paths {
         self.broken.as_ref().filter(|broken| broken.since.elapsed() < self.avoid_for)
     }
 
-    /// A better connection than this one, if there may be one and it can be had.
+    /// Tries to connect over an endpoint that is preferred to `current`.
     pub(super) async fn try_upgrade(
         &mut self,
         current: &Endpoint,
@@ -173,7 +168,7 @@ impl Paths {
         Some(connected)
     }
 
-    /// A connection over another link than this one, over which nothing comes any more.
+    /// Tries to connect over another link, after `current` has stopped responding.
     pub(super) async fn fail_over(
         &mut self,
         current: &Endpoint,
@@ -206,7 +201,7 @@ impl Paths {
         None
     }
 
-    /// The other links that are as good as this one.
+    /// Returns the other endpoints of the same provider.
     pub(super) fn alternatives(
         &self,
         current: &Endpoint,
@@ -218,7 +213,7 @@ impl Paths {
         usable
     }
 
-    /// Another connection of the same kind, if the node grants it more slots than this one has.
+    /// Opens another connection to `current`, and returns it if the node grants it more than `slots` slots.
     pub(super) async fn with_more_slots(
         current: &Endpoint,
         slots: usize,
@@ -234,7 +229,7 @@ impl Paths {
         None
     }
 
-    /// A connection at which the node itself answers, and the slots it grants.
+    /// Connects to one endpoint, verifies the node's identity and receives its slots.
     async fn attempt(
         &mut self,
         endpoint: &Endpoint,
@@ -252,12 +247,12 @@ impl Paths {
         finish_handshake(connected?, endpoint, hello).await
     }
 
-    /// Whether there is a better way than this one that might be tried.
+    /// Whether any endpoint is preferred to `current`.
     pub(super) fn can_upgrade(&self, current: &Endpoint, advertised: &[String], domain: &Domain) -> bool {
         domain.candidate_endpoints(advertised, self.link_offset).first().is_some_and(|best| best != current)
     }
 
-    /// A connection broke. The next one is made over another link if there is one: what has become of this one, only a deadline may tell.
+    /// Records a broken connection. The next one uses another link if possible, since it may take a timeout to learn that this one is dead.
     pub(super) fn record_disconnect(
         &mut self,
         endpoint: &Endpoint,
@@ -273,7 +268,7 @@ impl Paths {
         }
     }
 
-    /// Tries the other links first, and this one after them.
+    /// Moves `endpoint` behind the other links of its provider.
     fn deprioritize(&mut self, endpoint: &Endpoint, reason: String) {
         self.avoid(endpoint, reason);
         self.broken =
@@ -294,7 +289,7 @@ impl Paths {
         }
     }
 
-    /// Says what carries the node's shards from now on, if that is news.
+    /// Logs the endpoint in use if it has changed.
     fn log_endpoint(&mut self, endpoint: &Endpoint, usable: &[Endpoint]) {
         if self.logged_endpoint.replace(endpoint.clone()).as_ref() == Some(endpoint) {
             return;
@@ -316,7 +311,7 @@ fn options(hello: &Hello) -> ConnectOptions {
     ConnectOptions { private_data: hello.to_bytes(), deadline: CONNECT_DEADLINE }
 }
 
-/// The connection with the slots that the node grants it, if it is the right one.
+/// Checks that the peer is the expected node, and waits for its slot grant.
 async fn finish_handshake(
     connection: Connection,
     endpoint: &Endpoint,
@@ -327,7 +322,7 @@ async fn finish_handshake(
     }
     match timeout(CONNECT_DEADLINE.scaled(), connection.recv()).await {
         Ok(Ok(Received::Message(message))) => match FromNode::from_bytes(&message) {
-            // Nodes of earlier versions let in whom they have no memory for at the moment.
+            // Older nodes accept connections even when they have no staging memory free.
             Ok(FromNode::Slots { slots, .. }) if slots.is_empty() => Err(AttemptError::NoSlots),
             Ok(FromNode::Slots { slots, .. }) => {
                 Ok(Connected { connection, slots, endpoint: endpoint.clone(), since: Instant::now() })

@@ -1,5 +1,4 @@
-//! Keeps one node connected: connects, listens, and connects again, for as long as the map knows the node. In a large cluster only while it is used
-//! ([`Dormancy`]).
+//! Keeps one node connected for as long as it is in the map: connects, dispatches responses and reconnects. In a large cluster, only while the node is in use ([`Dormancy`]).
 
 use super::dormancy::{ALWAYS_CONNECTED_MAX, Dormancy, IDLE_TIMEOUT};
 use super::link::{Link, ResponseLatency};
@@ -18,18 +17,18 @@ use tenfour_types::{NodeId, Wire};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-/// A gateway that starts in a large cluster connects to all nodes within so long, to those that it needs at once.
+/// In a large cluster, a starting gateway spreads its connections over this period. Nodes that it needs are connected at once.
 const INITIAL_CONNECT_SPREAD: Duration = Duration::from_secs(10);
-/// How often a node that rests looks whether the gateway is still there.
+/// Interval at which a dormant peer's task checks that the gateway still exists.
 const DORMANT_POLL_INTERVAL: Duration = Duration::from_mins(1);
-/// Pauses between attempts: doubled from the first to the last.
+/// Initial and maximum delay of the exponential reconnect backoff.
 const RECONNECT_BACKOFF_RANGE: (Duration, Duration) = (Duration::from_millis(20), Duration::from_millis(640));
-/// How often a connection that was replaced is looked at, and how long it may take to answer what it was asked.
+/// Poll interval and timeout for draining a replaced connection.
 const RETIRE_POLL_INTERVAL: Duration = Duration::from_millis(250);
 const RETIRE_TIMEOUT: Duration = Duration::from_secs(60);
-/// How often it is looked whether a node still answers over its link, and how long it has to say so.
+/// Interval between liveness checks of a link, and the time allowed for a probe's response.
 const LIVENESS_POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// Looks for a better connection, at most, until a node that had no more slots is asked for them again.
+/// Maximum number of upgrade polls between two requests for more slots.
 const SLOT_REQUEST_BACKOFF_MAX: u64 = 16;
 
 pub(super) struct Peer {
@@ -41,7 +40,7 @@ pub(super) struct Peer {
 }
 
 impl Peer {
-    /// With `rests` it is connected when it is needed first, or a little later.
+    /// With `starts_dormant`, the node is connected on first use or after a random delay.
     pub(super) fn start(id: NodeId, node: &Node, shared: &Arc<Shared>, starts_dormant: bool) -> Arc<Self> {
         let peer = Arc::new(Self {
             id,
@@ -58,7 +57,6 @@ impl Peer {
         peer
     }
 
-    /// The connection, if there is one.
     pub(super) fn link(&self) -> Option<Arc<Link>> {
         self.link.lock().clone()
     }
@@ -67,7 +65,7 @@ impl Peer {
         &self.dormancy
     }
 
-    /// It needs no connection until somebody wants one. `false` when somebody does now.
+    /// Makes the peer dormant. Returns `false` if a request needs it now.
     fn try_go_dormant(&self, credits: &Credits) -> bool {
         self.dormancy.enter();
         let is_dormant: bool = credits.set_dormant(self.id, &self.dormancy);
@@ -81,12 +79,12 @@ impl Peer {
         self.node.lock().endpoints.clone()
     }
 
-    /// Whether the map calls the node up.
+    /// Whether the map shows the node as up.
     pub(super) fn is_expected(&self) -> bool {
         self.node.lock().state == NodeState::Up
     }
 
-    /// What the map says of it now.
+    /// Updates the node's map entry.
     pub(super) fn update(&self, node: &Node) {
         let mut known = self.node.lock();
         if *known != *node {
@@ -94,7 +92,7 @@ impl Peer {
         }
     }
 
-    /// Nobody needs it any more. What is left of it is its connection.
+    /// Stops the peer and fails its requests. Returns its connection, if any, for the caller to close.
     pub(super) fn abandon(&self, credits: &Arc<Credits>) -> Option<Arc<Link>> {
         if let Some(task) = self.task.lock().take() {
             task.abort();
@@ -109,7 +107,7 @@ impl Peer {
     }
 }
 
-/// What a peer's task works with; taken again for each connection, so that it ends with the gateway.
+/// The shared state that a peer's task needs. It is reacquired for each connection, so that the task ends with the gateway.
 struct PeerContext {
     domain: Domain,
     credits: Arc<Credits>,
@@ -138,7 +136,7 @@ async fn keep_connected(peer: Arc<Peer>, shared: Weak<Shared>) {
     let Some(context) = PeerContext::new(&peer, &shared) else { return };
     let mut paths = Paths::new(peer.id, context.link_offset, context.upgrade_interval);
     drop(context);
-    // That it can be reached is found out before it is needed.
+    // Connect once after a random delay, to learn whether the node is reachable before it is needed.
     let _ = timeout(jitter(INITIAL_CONNECT_SPREAD, rand::random()).scaled(), peer.dormancy.woken()).await;
     peer.dormancy.wake();
     loop {
@@ -168,7 +166,7 @@ async fn keep_connected(peer: Arc<Peer>, shared: Weak<Shared>) {
     }
 }
 
-/// A connection's life. It ends when it breaks, when nobody has used it for long, or when a better one is had, which is returned.
+/// Serves a connection until it breaks, stays unused for too long, or is replaced by a better one, which is returned.
 async fn serve(
     peer: &Peer,
     context: &PeerContext,
@@ -185,7 +183,7 @@ async fn serve(
     let reason = tokio::select! {
         reason = &mut listening => reason,
         better = wait_for_upgrade(peer, context, paths, &link, (&endpoint, slots)) => {
-            // Requests that are on their way are answered over the old one; new ones go over the new one from now on.
+            // Requests in flight complete on the old connection, and new ones use the new connection.
             tokio::spawn(retire(link, listening, context.down_after));
             return Some(better);
         }
@@ -204,9 +202,7 @@ async fn serve(
     None
 }
 
-/// Resolves when there is a better connection than this one: by a better way, over another link when nothing comes over this one any more, or with
-/// more slots where it got few. A node grants slots when a connection comes about, and others may have had them then; or it never has more, so it is
-/// asked less and less often.
+/// Resolves with a better connection: over a preferred endpoint, over another link if this one stops responding, or with more slots. A node grants slots at connection time, when other gateways may have held them. It may also never have more, so these requests back off.
 async fn wait_for_upgrade(
     peer: &Peer,
     context: &PeerContext,
@@ -215,7 +211,7 @@ async fn wait_for_upgrade(
     (current, slots): (&Endpoint, usize),
 ) -> Connected {
     let (mut polls, mut next_poll) = (0_u64, Instant::now() + context.upgrade_interval);
-    // It takes two looks to call a link silent, however often better ones are looked for meanwhile.
+    // Keep this future across iterations: detecting silence takes two checks, which upgrade polls must not reset.
     let mut silent = Box::pin(wait_until_unresponsive(link, context.down_after));
     loop {
         let advertised = peer.endpoints();
@@ -249,7 +245,7 @@ async fn wait_for_upgrade(
     }
 }
 
-/// Resolves when nobody has used a connection for long, in a cluster that is too large for connections to all nodes. From then on the node rests.
+/// In a cluster too large to keep all nodes connected, resolves once the link has been unused for `IDLE_TIMEOUT`, and makes the peer dormant.
 async fn wait_until_unused(peer: &Peer, context: &PeerContext, shared: &Weak<Shared>, link: &Link) {
     loop {
         sleep(IDLE_TIMEOUT / 10).await;
@@ -263,17 +259,17 @@ async fn wait_until_unused(peer: &Peer, context: &PeerContext, shared: &Weak<Sha
     }
 }
 
-/// Whether it is asked for more slots at this look, the first being 1: the pauses double, up to the longest.
+/// Whether to request more slots at this 1-based poll. The interval doubles up to `SLOT_REQUEST_BACKOFF_MAX`.
 fn should_request_slots(polls: u64) -> bool {
     polls.is_power_of_two() || polls.is_multiple_of(SLOT_REQUEST_BACKOFF_MAX)
 }
 
-/// Resolves when nothing at all has come from a node for so long that it is taken for down.
+/// Resolves when the node has been silent for `down_after` and ignores a probe.
 async fn wait_until_unresponsive(link: &Link, down_after: Duration) {
     loop {
         sleep(LIVENESS_POLL_INTERVAL.scaled()).await;
         if link.is_silent(down_after) {
-            // One whose disk hangs says how it is.
+            // A node with a hung disk still responds to probes.
             link.probe();
             sleep(LIVENESS_POLL_INTERVAL.scaled()).await;
             if link.is_silent(down_after) {
@@ -283,10 +279,10 @@ async fn wait_until_unresponsive(link: &Link, down_after: Duration) {
     }
 }
 
-/// Lets a connection that was replaced answer what it was asked, for as long as a request may take and anything comes.
+/// Drains and closes a replaced connection. Gives up if it goes silent, or after `RETIRE_TIMEOUT`.
 async fn retire(link: Arc<Link>, listening: impl Future<Output = String>, down_after: Duration) {
     let drained = async {
-        // Whoever was granted a credit of it before it was replaced may still be about to use it.
+        // A writer that got a credit before the replacement may still be about to use it.
         sleep(RETIRE_POLL_INTERVAL).await;
         while !link.is_idle() && !link.is_silent(down_after) {
             link.probe();
@@ -302,7 +298,7 @@ async fn retire(link: Arc<Link>, listening: impl Future<Output = String>, down_a
     link.connection().close().await;
 }
 
-/// Passes on what the node says, until the connection ends or the node breaks the protocol.
+/// Dispatches the node's messages until the connection ends or the node violates the protocol. Returns the reason.
 async fn listen(link: Arc<Link>, credits: Arc<Credits>, shared: Weak<Shared>) -> String {
     loop {
         let message = match link.connection().recv().await {
@@ -354,7 +350,7 @@ mod tests {
         Domain::open(DomainConfig::new(Provider::Tcp, name, key.clone(), 1 << 20)).unwrap()
     }
 
-    /// A node that grants each peer two slots, and where it listens.
+    /// Starts a mock node that grants each peer two slots.
     async fn node(key: &ClusterKey) -> Node {
         let domain = domain("node", key);
         let mut listener = domain.listen(&"tcp:127.0.0.1:0".parse().unwrap()).await.unwrap();
@@ -373,7 +369,7 @@ mod tests {
         Node { endpoints, rack: String::new(), state: NodeState::Up }
     }
 
-    /// Something else listens where a node was.
+    /// Starts a listener that is not a node.
     async fn foreign_listener() -> Node {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let endpoints = vec![format!("tcp:{}", listener.local_addr().unwrap())];

@@ -1,7 +1,6 @@
-//! Has nodes verify their own copies of shards that came damaged. They send blocks unverified, and repair only what they know to be damaged.
+//! Asks nodes to verify their copies of shards that arrived damaged. Nodes send blocks unverified, and repair only what they know to be damaged.
 //!
-//! Bounded: one question at a time to a node, which names each shard once, and a pause after it. Shards that do not fit into that are asked about
-//! when somebody reads them again, or scrub finds them.
+//! The work is bounded: one deduplicated request per node at a time, with a pause after each batch. Reports that do not fit are dropped; a later read or scrub finds those shards again.
 
 use super::Nodes;
 use futures::future::join_all;
@@ -12,16 +11,16 @@ use tenfour_types::{NodeId, Scaled};
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 
-/// Shards that wait to be asked about: as many as one question may name.
+/// Capacity of the queue, equal to the maximum number of shards in one request.
 pub(super) const SUSPECTS_MAX: usize = 256;
 const BATCH_INTERVAL: Duration = Duration::from_secs(1);
-/// A node that takes longer goes on all the same, and remembers what it finds: its answer is only for the log.
+/// The response is only logged. A node that takes longer still finishes and records its findings.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A shard that came damaged, and the node that sent it.
+/// A shard that arrived damaged, and the node that sent it.
 pub(super) type Suspect = (NodeId, ShardRef);
 
-/// Asks about what comes.
+/// Sends verification requests for queued suspects, in batches.
 pub(super) async fn run(nodes: Nodes, mut suspects: mpsc::Receiver<Suspect>) {
     let mut waiting = Vec::with_capacity(SUSPECTS_MAX);
     while suspects.recv_many(&mut waiting, SUSPECTS_MAX).await > 0 {

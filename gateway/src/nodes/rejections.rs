@@ -1,4 +1,4 @@
-//! Targets that refused a shard a moment ago, and why: those that are full are not asked meanwhile, others only when nobody else is there.
+//! Remembers which targets recently rejected a shard, and why. Full targets are skipped; the others are used only as a last resort.
 
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, HashMap};
@@ -6,17 +6,16 @@ use std::time::{Duration, Instant};
 use tenfour_types::shard_service::ShardError;
 use tenfour_types::{Scaled, TargetId};
 
-/// For how long that is remembered: space comes back as garbage is collected.
+/// How long a rejection is remembered. It is short because garbage collection frees space.
 const REJECTION_TTL: Duration = Duration::from_secs(5);
-/// Targets remembered.
+/// Maximum number of targets remembered.
 const REJECTIONS_MAX: usize = 4096;
 
-/// Why a target takes no shard for now.
+/// Why a target currently accepts no shards.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum RejectReason {
-    /// It has no room.
     Full,
-    /// It is out of service, or not where it was looked for.
+    /// The target is out of service, or unknown to the node.
     Out,
 }
 
@@ -34,7 +33,7 @@ impl RejectReason {
 pub(super) struct RecentRejections(Mutex<HashMap<TargetId, (RejectReason, Instant)>>);
 
 impl RecentRejections {
-    /// A target refused a shard; nothing is remembered of an error that says nothing of the next one.
+    /// Records a rejection, unless the error says nothing about later stores.
     pub(super) fn record(&self, target: TargetId, error: ShardError) {
         let Some(reason) = RejectReason::from_error(error) else { return };
         let mut rejected = self.0.lock();
@@ -44,7 +43,7 @@ impl RecentRejections {
         }
     }
 
-    /// Those that did so a moment ago.
+    /// Returns the unexpired rejections.
     pub(super) fn current(&self) -> BTreeMap<TargetId, RejectReason> {
         let rejected = self.0.lock();
         let fresh = rejected.iter().filter(|(_, (_, since))| since.elapsed() < REJECTION_TTL.scaled());

@@ -1,7 +1,6 @@
-//! Who waits for something of which nodes, in order of arrival.
+//! A FIFO queue of waiters that each need a set of nodes.
 //!
-//! Invariant: it is somebody's turn only when nobody who came before wants of the same nodes. Finding out costs as much as the nodes that
-//! are wanted, however many wait: it is asked for each answer of a node.
+//! Invariant: a waiter is ready only if no earlier waiter needs any of its nodes. The check runs on every node response, so its cost depends on the waiter's nodes and not on the length of the queue.
 
 use std::collections::{BTreeSet, HashMap};
 use tenfour_types::NodeId;
@@ -9,7 +8,7 @@ use tenfour_types::NodeId;
 pub(super) struct WaitQueue<T> {
     last_ticket: u64,
     waiting: HashMap<u64, QueueEntry<T>>,
-    /// Each node that is wanted, with the turn of who wants it.
+    /// A `(node, ticket)` pair for each node that a waiter needs.
     by_node: BTreeSet<(NodeId, u64)>,
 }
 
@@ -25,7 +24,7 @@ impl<T> Default for WaitQueue<T> {
 }
 
 impl<T> WaitQueue<T> {
-    /// Waits behind everybody for some nodes, at least one; the number of the turn.
+    /// Enqueues a waiter for one or more nodes, and returns its ticket.
     pub(super) fn join(&mut self, nodes: &[NodeId], waiter: T) -> u64 {
         self.last_ticket += 1;
         self.by_node.extend(nodes.iter().map(|node| (*node, self.last_ticket)));
@@ -33,7 +32,7 @@ impl<T> WaitQueue<T> {
         self.last_ticket
     }
 
-    /// Waits no longer; `None` when that was so already.
+    /// Removes a waiter. Returns `None` if it has already left.
     pub(super) fn leave(&mut self, ticket: u64) -> Option<QueueEntry<T>> {
         let left = self.waiting.remove(&ticket)?;
         for node in &left.nodes {
@@ -42,14 +41,14 @@ impl<T> WaitQueue<T> {
         Some(left)
     }
 
-    /// Whose turn it is at a node, and what they want: nobody's while the first there waits for others at another node.
+    /// Returns the ticket and nodes of the first waiter at `node`, if it is also first at all its other nodes.
     pub(super) fn ready_at(&self, node: NodeId) -> Option<(u64, &[NodeId])> {
         let ticket = self.first(node)?;
         let nodes = &self.waiting.get(&ticket)?.nodes;
         nodes.iter().all(|node| self.first(*node) == Some(ticket)).then_some((ticket, nodes))
     }
 
-    /// The first who wants something of a node.
+    /// Returns the ticket of the first waiter at `node`.
     pub(super) fn first(&self, node: NodeId) -> Option<u64> {
         self.by_node.range((node, 0)..=(node, u64::MAX)).next().map(|(_, ticket)| *ticket)
     }

@@ -1,33 +1,30 @@
-//! When those who wait go, as a function of what has happened: it has no clock and no tasks.
+//! Decides when the next batch of small objects is written. Pure logic, with no clock and no tasks.
 //!
-//! A flight costs much the same however many it carries: 14 writes, 14 flushes and a log entry for each metadata group. So a few full
-//! ones are better than many with hardly anybody aboard:
+//! A batch costs about the same regardless of its size: 14 writes, 14 flushes and a log entry per metadata group. So a few full batches are better than many small ones:
 //!
-//! - Who finds nothing in the air goes at once.
-//! - Who comes while a flight is in the air waits until it has landed, that is, until its last object is committed; a flight that is
-//!   late, for [`LATE_FACTOR`] times what they usually take, holds nobody up any longer.
-//! - Those whom it has served tend to come back with the next object in the same moment. They are waited for, for a [`LINGER_DIVISOR`]th of
-//!   the time that a flight takes, and no longer than until as many are there as were before.
+//! - If no batch is in flight, an object is written immediately.
+//! - Otherwise it waits until that batch has finished, that is, until its last object is committed. A batch that takes more than [`LATE_FACTOR`] times the typical latency no longer blocks others.
+//! - The clients of a finished batch tend to send their next objects at the same time. The next batch lingers for them, for the batch latency divided by [`LINGER_DIVISOR`], or until the expected number of objects has arrived.
 
 use std::time::Duration;
 use tokio::time::Instant;
 
 const LATE_FACTOR: u32 = 2;
-/// However long they usually take.
+/// Upper bound on the wait for a batch in flight, regardless of the typical latency.
 const LATE_AFTER_MAX: Duration = Duration::from_millis(100);
 const LINGER_DIVISOR: u32 = 4;
-/// What is believed before the first one has landed.
+/// Latency estimate until the first batch finishes.
 const INITIAL_LATENCY: Duration = Duration::from_millis(5);
-/// How much the newest landing counts for what is usual: one part of so many.
+/// The newest sample has weight 1/N in the moving average of the latency.
 const LATENCY_SMOOTHING: u32 = 4;
 
 pub(super) struct BatchTimer {
-    /// How many have left.
+    /// Number of batches started.
     count: u64,
-    /// The newest one, until it has landed, and when it left.
+    /// Number and start time of the newest batch, while it is in flight.
     newest: Option<(u64, Instant)>,
     typical_latency: Duration,
-    /// How many are expected, and until when.
+    /// The number of objects to linger for, and the deadline.
     linger: Option<(usize, Instant)>,
 }
 
@@ -38,7 +35,7 @@ impl Default for BatchTimer {
 }
 
 impl BatchTimer {
-    /// Until when so many wait, unless something happens before; `None`: they go now.
+    /// Returns the deadline until which `waiting` objects should wait, barring other events; `None` to write them now.
     pub(super) fn wait_until(&self, waiting: usize, now: Instant) -> Option<Instant> {
         let until = match (self.newest, self.linger) {
             (Some((_, started)), _) => started + (LATE_FACTOR * self.typical_latency).min(LATE_AFTER_MAX),
@@ -48,14 +45,14 @@ impl BatchTimer {
         (until > now).then_some(until)
     }
 
-    /// One leaves; its number.
+    /// Records the start of a batch, and returns its number.
     pub(super) fn start_batch(&mut self, now: Instant) -> u64 {
         self.count += 1;
         self.newest = Some((self.count, now));
         self.count
     }
 
-    /// One that left at `left` with so many has landed, while others wait.
+    /// Records that a batch of `objects` has finished, while `waiting` others are pending.
     pub(super) fn finish_batch(
         &mut self,
         number: u64,
@@ -111,11 +108,11 @@ mod tests {
         let until = timer.wait_until(1, started + MS).unwrap();
         assert_eq!(until, started + LATE_FACTOR * INITIAL_LATENCY);
         assert_eq!(timer.wait_until(1, until), None);
-        // Nor does it hold up those who come after the next one.
+        // Nor does it delay objects that arrive after the next batch.
         let next = timer.start_batch(until);
         timer.finish_batch(next, until, 1, 0, until + MS);
         assert_eq!(timer.wait_until(1, until + MS), None);
-        // Whatever it took in the end.
+        // However long it took, the wait stays capped.
         timer.finish_batch(late, started, 1, 0, started + 1000 * MS);
         timer.start_batch(started);
         assert_eq!(timer.wait_until(1, started), Some(started + LATE_AFTER_MAX));

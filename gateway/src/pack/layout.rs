@@ -1,4 +1,4 @@
-//! Where small objects lie in the stripe that they share, as a pure function of their lengths.
+//! Computes the positions of small objects in a shared stripe, as a pure function of their lengths.
 
 use std::ops::Range;
 use tenfour_encryption::stored_bytes;
@@ -6,24 +6,22 @@ use tenfour_erasure::geometry::StripeGeometry;
 use tenfour_types::limits::{DATA_SHARDS, SHARD_ALIGN_BYTES, SHARD_BYTES_MIN, TOTAL_SHARDS};
 use tenfour_types::record::record_bytes;
 
-/// Objects of up to so many bytes are short.
+/// Objects up to this size count as short.
 pub(super) const SHORT_BYTES_MAX: usize = 64 << 10;
-/// One short object in one shard may take so many times the disk of objects end to end.
+/// Aligning short objects to shards may use this many times the disk space of a contiguous layout.
 const DISK_FACTOR_MAX: usize = 2;
-/// To pad longer ones costs more than a GET that asks two nodes: all shards together may take so many halves of the objects' bytes.
+/// For longer objects, padding costs more than a GET from two nodes, so all shards together may use only this many halves of the objects' size.
 const DISK_HALVES_MAX: usize = 3;
 
-/// A shared stripe.
+/// The layout of a shared stripe.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Layout {
     pub(super) geometry: StripeGeometry,
-    /// Of each object, in the order in which their lengths were given: its range of the stripe's data.
+    /// Each object's range in the stripe's data, in the order of the given lengths.
     pub(super) ranges: Vec<Range<usize>>,
 }
 
-/// One object has a stripe as if there were no others. Else each within one shard, so that its GET asks one node, where that costs little disk, and
-/// no more than a stripe for each. Else end to end: then a GET asks one node more for each end of a shard that the object lies across. `None` for
-/// no bytes, and for more than a stripe takes.
+/// A single object gets an ordinary stripe. Otherwise each object is placed within one shard, so that its GET reads from one node, if that wastes little disk space and uses no more than separate stripes would. Failing that, objects are contiguous, and a GET reads one more node per shard boundary crossed. Returns `None` for no data, or for more than fits in a stripe.
 pub(super) fn plan_layout(lengths: &[usize]) -> Option<Layout> {
     let dense = contiguous(lengths)?;
     if lengths.len() == 1 {
@@ -42,7 +40,7 @@ pub(super) fn plan_layout(lengths: &[usize]) -> Option<Layout> {
     Some(aligned.unwrap_or(dense))
 }
 
-/// What each node stores of it.
+/// Returns the bytes that each node stores for the stripe.
 fn disk_bytes(geometry: StripeGeometry) -> usize {
     record_bytes(geometry.shard_bytes)
 }
@@ -57,7 +55,7 @@ fn contiguous(lengths: &[usize]) -> Option<Layout> {
     Some(Layout { geometry: StripeGeometry::new(end)?, ranges })
 }
 
-/// The longest first, each to the shard that has least.
+/// Places the objects longest first, each in the least full shard.
 fn shard_aligned(lengths: &[usize]) -> Option<Layout> {
     let mut longest_first: Vec<usize> = (0..lengths.len()).collect();
     longest_first.sort_by_key(|object| std::cmp::Reverse(lengths.get(*object)));
@@ -126,7 +124,7 @@ mod tests {
         for (count, shards_max) in [(3, 4), (5, 2), (8, 2), (10, 1), (11, 2), (16, 2), (20, 1), (27, 2)] {
             let layout = plan_layout(&vec![image; count]).unwrap();
             assert!(shards_touched(&layout).into_iter().max() <= Some(shards_max), "{layout:?}");
-            // Headers, and records that end with a disk's block, are the rest.
+            // The overhead includes headers, and padding of records to disk blocks.
             assert!(disk(&layout) <= count * image * 3 / 2, "{count}: {}", disk(&layout));
         }
     }

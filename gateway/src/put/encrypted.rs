@@ -1,8 +1,8 @@
-//! Fills a stripe of an object that is encrypted: package by package.
+//! Fills a stripe of an encrypted object, one package at a time.
 //!
-//! A package is received into ordinary memory, where it is hashed, and encrypted from there into the stripe.
+//! Each package is received into ordinary memory, hashed there, and encrypted from there into the stripe.
 //!
-//! Invariant: nothing of it lies in a stripe's memory before it is encrypted, not even for a moment: over `shm`, nodes can look at all of that.
+//! Invariant: plaintext never enters stripe memory, even briefly, since nodes can read all of that memory over `shm`.
 
 use super::internal_error;
 use super::planner::StripePlanner;
@@ -17,7 +17,7 @@ use tenfour_rdma::Buffer;
 use tokio::time::Instant;
 
 impl StripePlanner {
-    /// [`StripePlanner::fill`], of what is encrypted: the ETag has seen its bytes when this returns.
+    /// Like [`StripePlanner::fill`], for an encrypted object. Also feeds the plaintext to `etag`.
     pub(super) async fn fill_encrypted(
         &mut self,
         shared: &Shared,
@@ -30,7 +30,7 @@ impl StripePlanner {
         let mut builder =
             StripeBuilder::new(buffers, geometry).ok_or_else(|| internal_error(StripeError::Memory))?;
         let planned = self.object_bytes(geometry.data_bytes);
-        let mut split = Vec::new(); // For packages that lie in two shards.
+        let mut split = Vec::new(); // For packages that span two shards.
         let (started, mut filled, mut ends_early) = (Instant::now(), 0, false);
         while filled < planned && !ends_early {
             let (needed, mut received) = (PLAIN_BYTES.min(planned - filled), 0);

@@ -1,8 +1,6 @@
-//! What is still to come of a PUT's bytes, and how it is cut into stripes.
+//! Cuts the remaining data of a PUT into stripes.
 //!
-//! A stripe is as long as it can be, and waits for its client in registered memory. When that is not plenty, a stripe ends after a while
-//! with what has come, and the next one is as long as its client fills in the same while. So slow clients hold little, however many
-//! they are, and nobody has to be sent away for being slow.
+//! A stripe is normally as long as possible, and holds registered memory while it waits for its client. When memory is scarce, a stripe is cut short after a grace period, and the next one is sized to what the client sends in that time. So any number of slow clients hold little memory, and none has to be rejected for being slow.
 
 use super::internal_error;
 use crate::memory::Memory;
@@ -16,26 +14,25 @@ use tenfour_rdma::Buffer;
 use tenfour_types::limits::STRIPE_DATA_BYTES_MAX;
 use tokio::time::{Instant, timeout};
 
-/// For no client is a stripe planned shorter, nor does one of this length end early, bytes.
+/// Minimum planned length of a short stripe, in bytes. A stripe of this length never ends early.
 const SHORT_STRIPE_BYTES_MIN: usize = 256 << 10;
-/// So many stripes of one request may be short: the rows of all are committed by one command.
+/// Maximum number of short stripes per request, since one command commits all their rows.
 const SHORT_STRIPES_MAX: usize = 256;
-/// While a client is silent, it is looked so often whether others need the memory.
+/// Interval at which memory pressure is checked while a client is idle.
 const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// What is still to come.
+/// Tracks a PUT's remaining bytes, and sizes its stripes.
 pub(super) struct StripePlanner {
     remaining: u64,
     /// Bytes in earlier stripes.
     consumed: u64,
     is_encrypted: bool,
-    /// What the client sends within the memory's patience, by the last stripe.
+    /// Bytes that the client is expected to send within the slow-client grace period, estimated from the last stripe.
     expected_bytes: usize,
     short_stripes: usize,
 }
 
 impl StripePlanner {
-    /// All of it.
     pub(super) fn new(bytes: u64, is_encrypted: bool) -> Self {
         Self {
             remaining: bytes,
@@ -56,14 +53,14 @@ impl StripePlanner {
         self.consumed + filled as u64 == source.size()
     }
 
-    /// The next stripe; `None` at the end.
+    /// Returns the next stripe's geometry, or `None` at the end.
     pub(super) fn next_stripe(&self, memory: &Memory) -> Option<StripeGeometry> {
         let max_bytes = if self.may_be_short(memory) { self.expected_bytes } else { STRIPE_DATA_BYTES_MAX };
         let bytes = self.remaining.min(self.object_bytes(max_bytes) as u64) as usize;
         StripeGeometry::new(if self.is_encrypted { stored_bytes(bytes) } else { bytes })
     }
 
-    /// How many bytes of the object so much of a stripe takes.
+    /// Returns how many bytes of the object fit in `stored` bytes of a stripe.
     pub(super) fn object_bytes(&self, stored: usize) -> usize {
         if self.is_encrypted { plain_bytes(stored) } else { stored }
     }
@@ -72,7 +69,7 @@ impl StripePlanner {
         self.short_stripes < SHORT_STRIPES_MAX && !memory.has_headroom()
     }
 
-    /// Whether a stripe that is not full ends with what has come: known when its client has sent more, or has taken long enough.
+    /// Returns whether a partly filled stripe should end now. Waits until the client sends more (false), or is too slow while memory is scarce (true).
     pub(super) async fn ends_early(
         &self,
         memory: &Memory,
@@ -93,7 +90,7 @@ impl StripePlanner {
         }
     }
 
-    /// Reads the bytes of a stripe: all, or those that came in time.
+    /// Fills a stripe from the source: completely, or with the bytes that arrive in time.
     pub(super) async fn fill(
         &mut self,
         memory: &Memory,
@@ -122,7 +119,7 @@ impl StripePlanner {
         Ok(builder)
     }
 
-    /// So many bytes of the object came within a while, for one stripe.
+    /// Records that a stripe received `bytes` of the object in `elapsed`, and updates the rate estimate.
     pub(super) fn record_received(&mut self, bytes: usize, elapsed: Duration, grace: Duration) {
         self.remaining -= bytes as u64;
         self.consumed += bytes as u64;

@@ -1,5 +1,4 @@
-//! **The protocol of a PUT of a small object**, or of a small part: its bytes are received and verified before they get into a stripe, since
-//! they share that with others. The steps are those of [`super`], in another order.
+//! **The PUT protocol for small objects** and parts. The data is received and verified before it enters a stripe, since it shares that stripe with other objects. The steps are those of [`super`], in a different order.
 
 use super::{DurableData, Source};
 use crate::etag::EtagOptions;
@@ -11,7 +10,7 @@ use tenfour_ops::transfer::{SourceError, Summary, WriteError};
 use tenfour_types::MetaGroupId;
 
 impl Gateway {
-    /// [`Gateway::write_stripes`], of an object that [`crate::pack::Packer::reserve`] has given memory.
+    /// The path of [`Gateway::write_stripes`] for an object that got memory from [`crate::pack::Packer::reserve`].
     pub(super) async fn write_small(
         &self,
         group: MetaGroupId,
@@ -20,31 +19,28 @@ impl Gateway {
     ) -> Result<(Summary, DurableData), WriteError> {
         let shared = &self.shared;
 
-        // 2. All bytes, into memory of their own, which holds nobody up but this client. A crash leaves nothing.
+        // 2. Receive all data into a private buffer, so that a slow client delays only itself. A crash leaves nothing.
         trace::timed("receive", shared.counters.receive.measure(fill(&mut small, source))).await?;
         failpoints::reached(failpoints::RECEIVED);
 
-        // The client's word on its bytes is verified before they get among others'. A crash leaves nothing.
+        // Verify the client's checksums and signature before the data joins other objects. A crash leaves nothing.
         let digested =
             shared.etags.digest_bytes(&small.bytes, EtagOptions::for_source(source), &shared.counters);
         let summary = source.finish(digested).await?;
         failpoints::reached(failpoints::VERIFIED);
 
-        // 1, 3 to 6. A stripe of the group takes them, with those that came meanwhile, and becomes durable. A crash leaves 0 to 14
-        //    shards: garbage, since no manifest names them.
+        // 1, 3 to 6. Pack the data, with objects that arrived meanwhile, into a stripe of the group, and make it durable. A crash leaves 0 to 14 shards as garbage, since no manifest references them.
         let writing = shared.counters.fanout.measure(self.packer.write(group, small).done());
         let packed = trace::timed("write stripe", writing).await?;
 
-        // Step 7 commits the row and this manifest alone, with its precondition, in one command: others of the stripe commit theirs. The first one brings
-        // the row into the table, each adds its own bytes to what lives of it; bytes of one that is refused stay garbage in it. A crash
-        // leaves those that were committed, each wholly there, and a row for them, or none.
+        // Step 7 commits the row and only this manifest, with its precondition, in one command; the stripe's other objects commit separately. The first commit inserts the row, and each adds its bytes to the stripe's live bytes. The bytes of a rejected object remain as garbage. A crash leaves each committed object complete, and a row if any was committed.
         let PackedObject { ticket, row, extent, transports, batch } = packed;
         let (tickets, rows, extents) = (vec![ticket], vec![row], vec![extent]);
         Ok((summary, DurableData { tickets, rows, extents, transports, batch: Some(batch) }))
     }
 }
 
-/// Reads exactly so many bytes.
+/// Fills the object's buffer completely from the source.
 async fn fill(small: &mut SmallObject, source: &mut dyn Source) -> Result<(), SourceError> {
     let mut rest = small.bytes.as_mut_slice();
     while !rest.is_empty() {

@@ -1,9 +1,8 @@
-//! One question for all who ask it at the same time.
+//! Coalesces concurrent identical queries.
 //!
-//! The first few ask at once, each for itself. Who comes while their answers are awaited shares the next question, which is sent when one of
-//! these answers has come.
+//! The first few callers send their own queries immediately. Callers that arrive while those are in flight share the next query, which is sent as soon as one of them completes.
 //!
-//! Invariant: an answer goes only to those who had asked before its question was sent, so linearizable reads stay linearizable.
+//! Invariant: a response goes only to callers that arrived before its query was sent, so linearizable reads stay linearizable.
 
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, Shared};
@@ -16,34 +15,33 @@ use tenfour_types::Scaled;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-/// Questions of the same words that are on their way at once. With more, who shares one waits less; with one, two clients would slow each
-/// other down.
+/// Maximum number of identical queries in flight. More would shorten the wait for a shared query; with only one, two clients would slow each other down.
 const IN_FLIGHT_MAX: usize = 4;
-/// Who has got no answer together with others by then asks for itself.
+/// A caller that has no shared response by this time sends its own query.
 const SHARED_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub(super) struct Coalescer<K: Hash + Eq, A> {
     entries: Mutex<HashMap<Arc<K>, KeyState<K, A>>>,
 }
 
-/// `None`: it came to nothing.
+/// Resolves to `None` if the query failed.
 type SharedResponse<A> = Shared<BoxFuture<'static, Option<A>>>;
 
-/// What is asked now, and what will be.
+/// The queries in flight for one key, and the next round.
 struct KeyState<K: Hash + Eq, A> {
     key: Arc<K>,
-    /// Questions that are on their way: at least one.
+    /// Number of queries in flight; at least one.
     in_flight: usize,
     next: Option<Round<K, A>>,
 }
 
-/// The next question, of all who have come since the last one was sent.
+/// The next query, shared by all callers that arrived since the last one was sent.
 struct Round<K: Hash + Eq, A> {
     send: oneshot::Sender<Permit<K, A>>,
     response: SharedResponse<A>,
 }
 
-/// A question may be on its way. When it ends the next round begins.
+/// Permission for one query in flight. Dropping it starts the next round.
 struct Permit<K: Hash + Eq, A> {
     coalescer: Arc<Coalescer<K, A>>,
     key: Arc<K>,
@@ -65,7 +63,7 @@ where
     K: Hash + Eq + Send + Sync + 'static,
     A: Clone + Send + Sync + 'static,
 {
-    /// The answer to a question that is sent after this was called, and whether it was shared.
+    /// Returns the response to a query that was sent after this call started, and whether it was shared.
     pub(super) async fn run<F, E>(
         self: &Arc<Self>,
         key: K,
@@ -118,7 +116,7 @@ where
     K: Hash + Eq + Send + Sync + 'static,
     A: Clone + Send + Sync + 'static,
 {
-    /// `asking` begins when it may. Whoever waits drives it, so that nobody has to stay for the others.
+    /// `query` starts once it receives a permit. Any waiter drives it, so callers can cancel independently.
     fn new<E>(query: impl Future<Output = Result<A, E>> + Send + 'static) -> Self {
         let (send, permit_receiver) = oneshot::channel::<Permit<K, A>>();
         let response = async move {
@@ -141,7 +139,7 @@ impl<K: Hash + Eq, A> Drop for Permit<K, A> {
             }
             next
         };
-        // Outside the lock: when all who waited have gone, the permit comes back at once.
+        // Send outside the lock: if all waiters are gone, the permit is dropped immediately.
         if let Some(Round { send, response }) = next {
             drop(send.send(Self { coalescer: Arc::clone(&self.coalescer), key: Arc::clone(&self.key) }));
             drop(response);
@@ -159,7 +157,7 @@ mod tests {
 
     type TestCoalescer = Arc<Coalescer<&'static str, u64>>;
 
-    /// Questions that are answered when they are let through, with how many were sent before.
+    /// A service whose queries block until the gate opens, and then return their sequence number.
     #[derive(Clone)]
     struct MockService {
         sent: Arc<AtomicU64>,
@@ -224,12 +222,12 @@ mod tests {
         assert!(join_all(all).await.into_iter().all(|response| response.unwrap().is_ok()));
     }
 
-    /// A register that others write to while many read it: no read may miss what was written before it began.
+    /// With concurrent writers to a register, no read may miss a write that preceded it.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn responses_are_never_stale() {
         let (coalescer, register) = (TestCoalescer::default(), Arc::<AtomicU64>::default());
         let read = |register: Arc<AtomicU64>| async move {
-            // What is answered is true at the earliest moment that it can be.
+            // Read at the earliest possible moment.
             let seen = register.load(Ordering::SeqCst);
             for _ in 0..seen % 7 {
                 yield_now().await;
@@ -264,7 +262,7 @@ mod tests {
         settle().await;
         let mut others: Vec<_> = (0..10).map(|_| query()).collect();
         settle().await;
-        // The first of the round goes before it begins, the second while its question is on its way.
+        // Cancel the round's first caller before its query starts, and the second while it is in flight.
         others.remove(0).abort();
         first.iter().for_each(JoinHandle::abort);
         settle().await;
@@ -275,7 +273,7 @@ mod tests {
         assert!(join_all(others).await.into_iter().all(|response| response.unwrap().unwrap().1));
         assert!(coalescer.entries.lock().is_empty());
 
-        // The question that is shared fails, and each of the others asks for itself.
+        // The shared query fails, and each of its callers sends its own.
         let failures = Arc::new(AtomicU64::new(0));
         let gate = Arc::new(Semaphore::new(0));
         let all = (0..IN_FLIGHT_MAX + 5).map(|_| {

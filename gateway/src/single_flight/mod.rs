@@ -1,8 +1,6 @@
-//! Requests that want the same thing at the same time share what is done for it: one question to the metadata service, one read of the
-//! nodes. So an object that a thousand clients read at once costs about what it costs for a few.
+//! Request coalescing: concurrent identical requests share one metadata query and one read from the nodes, so a thousand readers of an object cost about as much as a few.
 //!
-//! Invariant: nobody depends on another request. One that is cancelled leaves what it had begun to the others, and whom a shared attempt
-//! fails makes one of its own.
+//! Invariant: no request depends on another. A cancelled request leaves its work to the others, and if a shared attempt fails, each request retries on its own.
 
 mod coalescer;
 mod reads;
@@ -22,7 +20,7 @@ use tenfour_metadata_client::{Lease, MetadataError, ReadTicket};
 use tenfour_ops::counters::{Counters, count};
 use tenfour_types::{MetaGroupId, StripeRow};
 
-/// What the requests of one gateway share. A clone is the same.
+/// The coalescing state of a gateway, shared between clones.
 #[derive(Clone)]
 pub(crate) struct SingleFlight {
     lookups: Arc<Coalescer<Lookup, (IndexResponseAt, ReadTicket)>>,
@@ -30,7 +28,7 @@ pub(crate) struct SingleFlight {
     counters: Arc<Counters>,
 }
 
-/// A question about one object.
+/// The key of a coalesced query about one object.
 #[derive(PartialEq, Eq)]
 struct Lookup {
     group: MetaGroupId,
@@ -38,7 +36,7 @@ struct Lookup {
 }
 
 impl Hash for Lookup {
-    /// Of most of it: who asks for different versions of one object is told apart by comparing.
+    /// Hashes only part of the query; different versions of one object are distinguished by `Eq`.
     fn hash<H: Hasher>(&self, state: &mut H) {
         match &self.query {
             IndexQuery::Object { bucket, key, range } => (bucket, key, range).hash(state),
@@ -49,7 +47,7 @@ impl Hash for Lookup {
     }
 }
 
-/// Whether many ask it with the same words: what is known of one object.
+/// Whether the query looks up a single object, and so is worth coalescing.
 fn is_single_object_query(query: &IndexQuery) -> bool {
     matches!(query, IndexQuery::Object { .. } | IndexQuery::ObjectPart { .. } | IndexQuery::Version { .. })
 }
@@ -59,7 +57,7 @@ impl SingleFlight {
         Self { lookups: Arc::default(), reads: Arc::default(), counters }
     }
 
-    /// [`Lease::query`], together with others who ask the same. The answer is as of a moment after this was called.
+    /// Like [`Lease::query`], but coalesced with identical queries. The response reflects a state after this call started.
     pub(crate) async fn query(
         &self,
         lease: &Lease,
@@ -80,7 +78,7 @@ impl SingleFlight {
         Ok(response)
     }
 
-    /// [`Gather::start`](crate::gather::Gather::start), together with others who read the same range of the stripe.
+    /// Like [`Gather::start`](crate::gather::Gather::start), but shared with concurrent reads of the same range of the stripe.
     pub(crate) async fn read(
         &self,
         shared: &Arc<Shared>,

@@ -1,7 +1,6 @@
-//! One read of the nodes for all who want the same bytes of a stripe at the same time.
+//! Shares one read from the nodes among concurrent readers of the same range of a stripe.
 //!
-//! Those bytes never change, so a read that has begun serves whoever comes until it ends. Who comes later finds them in the cache, or begins
-//! another one: what was read is not kept here.
+//! Stripes are immutable, so a reader can join a read at any time until it ends. Results are not kept here; later readers use the cache or start a new read.
 
 use crate::cache::StripeRange;
 use crate::gather::{Gather, GatherError};
@@ -17,7 +16,6 @@ use tenfour_types::StripeRow;
 use tenfour_types::limits::TOTAL_SHARDS;
 use tokio::time::Instant;
 
-/// The reads that are running.
 #[derive(Default)]
 pub(super) struct InFlightReads {
     running: Mutex<HashMap<StripeRange, WeakShared<ReadFuture>>>,
@@ -26,20 +24,19 @@ pub(super) struct InFlightReads {
 type GatherResult = Result<Vec<Bytes>, GatherError>;
 type ReadFuture = BoxFuture<'static, GatherResult>;
 
-/// Bytes of a stripe on their way, to this reader and others who want the same. Whoever waits drives it.
+/// A stripe read that may be shared with other readers. Any waiter drives it.
 pub(crate) struct SharedRead {
     work: future::Shared<ReadFuture>,
-    /// Somebody else has begun it.
+    /// Whether another reader started it.
     is_joined: bool,
-    /// What it takes to begin another one, if somebody else may have waited for this before: its time may be over, or it waited for something that
-    /// this reader need not wait for.
+    /// Allows a retry if other readers may have driven the read: its deadline may have passed, or it may have waited for something that this reader does not need.
     retry: Option<ReadSpec>,
     has_failed: bool,
-    /// When it was waited for first.
+    /// When this reader first waited for it.
     since: Option<Instant>,
 }
 
-/// Which bytes.
+/// Everything needed to start a read.
 #[derive(Clone)]
 struct ReadSpec {
     reads: Arc<InFlightReads>,
@@ -49,7 +46,7 @@ struct ReadSpec {
 }
 
 impl SharedRead {
-    /// With `wait` it begins when it is waited for first. Without, it comes to nothing when memory cannot be had now, or nodes have to be connected.
+    /// With `wait`, the read starts when it is first awaited. Otherwise it starts now, or returns `None` if that would require waiting for memory or connections.
     pub(super) async fn start(
         reads: &Arc<InFlightReads>,
         shared: &Arc<Shared>,
@@ -69,34 +66,34 @@ impl SharedRead {
         }
         let started: Option<Gather> = match wait {
             true => None,
-            // The reader has other bytes to hand out meanwhile.
+            // The reader has other data to send in the meantime.
             false if !shared.nodes.are_holders_awake(&shared.metadata.map(), row) => return Ok(None),
             false => match Gather::start(shared, row, spec.range.clone(), false).await? {
                 None => return Ok(None),
                 started => started,
             },
         };
-        // Until its reader wants what was begun ahead, others may join it, wait for it and hang up.
+        // Before its reader awaits a prefetch, others may join it, drive it and disconnect.
         let retry = started.is_some().then(|| spec.clone());
         Ok(Some(Self { retry, ..spec.start(started) }))
     }
 
-    /// Whether somebody else has begun it.
+    /// Whether another reader started this read.
     pub(super) fn is_joined(&self) -> bool {
         self.is_joined
     }
 
-    /// Waits for the bytes, in order. May be dropped and called again.
+    /// Waits for the data, in order. Cancel-safe.
     pub(crate) async fn finish(&mut self) -> GatherResult {
         let since: Instant = *self.since.get_or_insert_with(Instant::now);
         loop {
             let gathered: GatherResult = self.work.clone().await;
             let Some(spec) = self.retry.take().filter(|_| gathered.is_err()) else { return gathered };
-            // It has had as long as a read of its own: its client does not wait for a third one.
+            // A full read deadline has passed; do not make the client wait for another attempt.
             if since.elapsed() >= spec.shared.read_deadline {
                 return gathered;
             }
-            // Once more together with the others whom it has failed, and then alone: by what this reader knows of the stripe.
+            // Retry once together with the other failed readers, and then alone, with this reader's own stripe row.
             let has_failed: bool = std::mem::replace(&mut self.has_failed, true);
             match spec.running().filter(|_| !has_failed) {
                 Some(work) => (self.work, self.retry) = (work, Some(spec)),
@@ -116,7 +113,7 @@ impl ReadSpec {
         self.reads.running.lock().get(&self.range_key()).and_then(WeakShared::upgrade)
     }
 
-    /// Goes on with what was begun.
+    /// Registers a new shared read, continuing `started` if given.
     fn start(self, started: Option<Gather>) -> SharedRead {
         let range_key: StripeRange = self.range_key();
         let (shared, registration) = (self.shared, Registration { reads: self.reads.clone(), range_key });
@@ -140,8 +137,7 @@ impl ReadSpec {
     }
 }
 
-/// Takes a read off the list when it ends, or when nobody wants it any more. Two of the same range may run when they began at the same moment;
-/// the first to end takes the other off, and whoever comes then reads for itself.
+/// Unregisters a read when it finishes or is abandoned. If two reads of the same range start simultaneously, the first to finish unregisters the other, and later readers start their own.
 struct Registration {
     reads: Arc<InFlightReads>,
     range_key: StripeRange,

@@ -1,4 +1,4 @@
-//! A stripe is encoded piece by piece: a whole one takes so long that everybody would notice who waits for the same thread.
+//! Encodes a stripe in chunks, because encoding it at once would noticeably delay other tasks on the same thread.
 
 use super::{EncodedStripe, StripeBuilder, StripeError, payload};
 use std::array;
@@ -8,14 +8,13 @@ use tenfour_types::record::shard_digest;
 use tenfour_types::{Digest, ShardIndex, StripeId};
 use tokio::task::yield_now;
 
-/// Of each shard, so much is encoded at a time: whole blocks. All 14 pieces together exceed a core's own cache, which the codec goes around then, as for a
-/// whole stripe.
+/// Bytes of each shard encoded per step; a multiple of the block size. The 14 chunks together exceed a core's private cache, so the codec uses non-temporal stores, as it would for a whole stripe.
 const CHUNK_BYTES: usize = 256 << 10;
 
 type AllSums = Box<[BlockSums; TOTAL_SHARDS]>;
 
 impl StripeBuilder {
-    /// Pads, and fills the parity shards and all checksums in one pass. Others have their turns meanwhile.
+    /// Pads the data, and computes parity and all checksums in one pass, yielding between chunks.
     pub(crate) async fn encode_yielding(
         self,
         id: StripeId,
@@ -28,7 +27,7 @@ impl StripeBuilder {
         Ok(encoding.finish(id))
     }
 
-    /// The same at once.
+    /// Like `encode_yielding`, but synchronous.
     #[cfg(test)]
     pub(crate) fn encode(self, id: StripeId, codec: &dyn Codec) -> Result<EncodedStripe, StripeError> {
         let mut encoding = IncrementalEncoder::new(self);
@@ -37,11 +36,11 @@ impl StripeBuilder {
     }
 }
 
-/// A stripe that is encoded up to some place in each shard.
+/// A partly encoded stripe.
 struct IncrementalEncoder {
     builder: StripeBuilder,
     sums: AllSums,
-    /// Those of one piece.
+    /// Checksums of the current chunk.
     chunk_sums: AllSums,
     done: usize,
 }
@@ -57,7 +56,7 @@ impl IncrementalEncoder {
         Self { builder, sums: sums(), chunk_sums: sums(), done: 0 }
     }
 
-    /// Encodes the next piece; whether there are more.
+    /// Encodes the next chunk, and returns whether more remain.
     fn encode_next(&mut self, codec: &dyn Codec) -> Result<bool, StripeError> {
         let geometry = self.builder.geometry;
         let max_bytes = if codec.takes_whole_stripes() { geometry.shard_bytes } else { CHUNK_BYTES };

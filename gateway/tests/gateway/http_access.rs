@@ -1,4 +1,4 @@
-//! Who may do what, over two gateways of a real cluster, and over RDMA.
+//! Access control, over two gateways of a real cluster and over RDMA.
 
 use crate::support::front::open_http;
 use crate::support::harness::Cluster;

@@ -1,4 +1,4 @@
-//! Access control lists over a real cluster, and what new buckets begin with.
+//! ACLs and the defaults of new buckets, over a real cluster.
 
 use crate::support::client::Call;
 use crate::support::front::serve;

@@ -1,4 +1,4 @@
-//! The cluster's own API over a real cluster: who may ask it and order something, and what comes of that.
+//! The admin API over a real cluster: its permissions and its effects.
 
 use crate::support::client::{Call, TestResponse, send};
 use crate::support::front::serve;
@@ -54,7 +54,7 @@ async fn iam(address: SocketAddr, form: &str) {
     assert_eq!(response.status, StatusCode::OK, "{}", response.text());
 }
 
-/// Lets alice do this, and nothing else.
+/// Replaces alice's policy with one that allows only `action`.
 async fn allow(address: SocketAddr, action: &str) {
     let policy = json!({
         "Version": "2012-10-17", "Statement": [{ "Effect": "Allow", "Action": action, "Resource": "*" }],
@@ -86,7 +86,7 @@ async fn permissions_control_cluster_view_and_node_drain() {
     let root = get(address, ROOT, "whoami").await;
     assert_eq!((&root["root"], root["may"].as_array().unwrap().len()), (&json!(true), 3));
 
-    // Whoever owns buckets has no right to the cluster by that.
+    // Owning buckets grants no access to the cluster.
     let alice = get(address, ALICE, "whoami").await;
     assert_eq!((&alice["user"], &alice["root"], &alice["may"]), (&json!("alice"), &json!(false), &json!([])));
     for path in ["cluster", "usage", "traffic", "audit"] {
@@ -100,7 +100,7 @@ async fn permissions_control_cluster_view_and_node_drain() {
     assert_eq!(expect_error(address, ALICE, "POST", "nodes/3/drain", force).await.0, 403);
     assert!(!is_draining(&*cluster.sync_nodes_to_map().await, 3));
 
-    // Who may, is told what it costs, and has it done by asking for that.
+    // An authorised user is warned of the cost, and can then force the operation.
     allow(address, "tenfour:UpdateCluster").await;
     assert_eq!(
         expect_error(address, ALICE, "GET", "cluster", "").await.0,
@@ -113,7 +113,7 @@ async fn permissions_control_cluster_view_and_node_drain() {
     let drained = admin_request(address, ALICE, "POST", "nodes/3/drain", force).await;
     assert!(drained.text().contains("draining node 3:"), "{} {}", drained.status, drained.text());
     assert!(is_draining(&*cluster.sync_nodes_to_map().await, 3));
-    // It has nothing, and may be empty by now.
+    // The node holds no data, so it may already be drained.
     assert_ne!(get(address, ROOT, "cluster").await["nodes"][3]["state"], "up");
     let added = admin_request(address, ALICE, "POST", "nodes/3/add", "").await;
     assert_eq!(added.status, StatusCode::OK, "{}", added.text());
@@ -138,7 +138,7 @@ async fn usage_explain_and_counters_are_served_and_bad_input_rejected() {
         if response.status == StatusCode::OK {
             break serde_json::from_str::<Value>(&response.text()).unwrap();
         }
-        // A new cluster counts what it holds.
+        // A new cluster is still counting its usage.
         assert!(started.elapsed() < TIMEOUT, "{}", response.text());
         tokio::time::sleep(Duration::from_millis(50)).await;
     };
@@ -155,7 +155,7 @@ async fn usage_explain_and_counters_are_served_and_bad_input_rejected() {
     let traffic = get(address, ROOT, "traffic").await;
     assert_eq!(traffic["counters"]["puts"], 1, "{traffic}");
     assert!(traffic["uptime_seconds"].as_f64().unwrap() > 0.0 && traffic["gateway"].is_string());
-    // It is counted when the last byte of its answer has gone, which its client may hear of first.
+    // A request is counted after its last byte is sent, so the client may see the response first.
     let puts = loop {
         let traffic = get(address, ROOT, "traffic").await;
         let all = traffic["requests"].as_array().unwrap();
@@ -192,7 +192,7 @@ async fn usage_explain_and_counters_are_served_and_bad_input_rejected() {
         let (found, json) = expect_error(address, ROOT, method, path, body).await;
         assert_eq!((found, &json["code"]), (status, &json!(code)), "{method} {path}: {json}");
     }
-    // Neither without a signature, nor with one for S3.
+    // Unsigned requests and requests signed for S3 are both rejected.
     let unsigned =
         Request::get("/-/admin/v1/cluster").header("host", "localhost").body(Full::default()).unwrap();
     assert_eq!(send(address, unsigned).await.status, StatusCode::FORBIDDEN);

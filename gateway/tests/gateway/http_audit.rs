@@ -1,4 +1,4 @@
-//! What is written of requests: the audit log, and S3's logs of buckets.
+//! The audit log and bucket access logs.
 
 use crate::native_front;
 use crate::support::client::{Call, TestResponse, send};
@@ -49,7 +49,7 @@ fn unsigned(path: &str) -> Request<Full<Bytes>> {
     Request::get(path).header("host", "localhost").body(Full::default()).unwrap()
 }
 
-/// A member of a line that is text or a number.
+/// Extracts a string or number field from a JSON line.
 fn json_field<'a>(line: &'a str, name: &str) -> &'a str {
     let rest = line.split_once(&format!("\"{name}\":")).map_or("", |(_, rest)| rest);
     rest.split([',', '}']).next().unwrap_or_default().trim_matches('"')
@@ -67,7 +67,7 @@ async fn each_request_logs_one_line_without_secrets() {
     let read = ok(Call::new("GET", "/photos/a%20b", ALICE), world.address).await;
     for rejected in [
         Call::new("GET", "/photos/a%20b", BOB).send(world.address).await,
-        // A secret key in the place of the access key, as it happens to people.
+        // A common mistake: the secret key is passed as the access key.
         Call::new("GET", "/photos/a%20b", (ALICE.1, ALICE.1)).send(world.address).await,
         send(world.address, unsigned("/photos/k?X-Amz-Credential=ALICE%2F20261122%2Fus-east-1%2Fs3%2Faws4_request&X-Amz-Signature=c0ffee&X-Amz-Security-Token=t0ken")).await,
     ] {

@@ -1,4 +1,4 @@
-//! The HTTP front over a real gateway, real nodes and real metadata replicas, all in this process.
+//! The HTTP front end over a real gateway, nodes and metadata replicas, all in this process.
 
 use crate::support::client::{Call, TestResponse};
 use crate::support::front::open_http;
@@ -20,7 +20,7 @@ async fn ok(call: Call, address: SocketAddr) -> TestResponse {
     response
 }
 
-/// Runs the Python clients too, when `S3_CLIENTS` is set: they take longer than a test should.
+/// Also runs the Python clients, but only if `S3_CLIENTS` is set, because they are slow.
 async fn python(address: SocketAddr) {
     let Ok(filter) = std::env::var("S3_CLIENTS") else { return };
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/s3_clients.py");
@@ -84,12 +84,12 @@ async fn objects_survive_the_loss_of_four_nodes_over_http() {
 async fn paused_downloads_release_memory_and_complete() {
     let cluster = Cluster::start(14, 1).await;
     let mut config = cluster.gateway_config();
-    // Room for two full stripes, beside the spares.
+    // Enough for two full stripes and the spare buffers.
     config.pool_bytes = 36 << 20;
     config.memory_timeout = Duration::from_secs(60);
     let gateway = cluster.gateway_with(config).await;
     let (address, serving) = serve(&gateway).await;
-    // More than the kernel takes.
+    // Larger than the kernel's socket buffers.
     let body = pattern(1, 40 << 20);
     put(&gateway, "object", body.clone()).await.unwrap();
     let mut pausing = Vec::new();
@@ -114,7 +114,7 @@ async fn paused_downloads_release_memory_and_complete() {
 async fn stalled_uploads_release_memory_and_complete() {
     let cluster = Cluster::start(14, 1).await;
     let mut config = cluster.gateway_config();
-    // Room for two full stripes, beside the spares. A client may be silent for far longer than others wait here.
+    // Enough for two full stripes and the spare buffers. A client may stall for much longer than this memory timeout.
     config.pool_bytes = 36 << 20;
     config.memory_timeout = Duration::from_secs(6);
     let gateway = cluster.gateway_with(config).await;
@@ -130,7 +130,7 @@ async fn stalled_uploads_release_memory_and_complete() {
             client.write_all(&body[..sent]).await.unwrap();
             silent.push((key, client));
         }
-        // They have all the memory that they get.
+        // Let the stalled uploads take all the memory that they can.
         tokio::time::sleep(Duration::from_secs(1)).await;
         round_trip(&gateway, "other", 2, 12 << 20).await;
         for (key, mut client) in silent {

@@ -1,4 +1,4 @@
-//! Connections to the HTTP front: the port, who gets one when there are no more, and the end of a server.
+//! Connection handling of the HTTP front end: binding, the connection limit, and shutdown.
 
 use crate::support::client::{Call, send};
 use crate::support::model::Model;
@@ -14,7 +14,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-/// A server for so many connections, and an upload that keeps one of them busy until it is finished, and may go on so many times before.
+/// Starts a server with a connection limit, and an upload that occupies one connection until it is finished. The upload expects `steps` additional bytes.
 async fn with_upload(connections_max: usize, steps: usize) -> (ModelServer, TcpStream) {
     let model = Model::default();
     model.add_user(ALICE.0, ALICE.1, false);
@@ -85,7 +85,7 @@ async fn idle_connections_are_evicted_for_new_clients() {
         assert_served(&mut connection).await;
         idle.push(connection);
     }
-    // The first one was told to go; who has a request was not.
+    // The oldest idle connection was closed, but the busy one was not.
     idle[0].read_to_end(&mut Vec::new()).await.unwrap();
     finish(&mut upload).await;
     drop((idle, upload));

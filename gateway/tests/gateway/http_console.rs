@@ -1,4 +1,4 @@
-//! The console's own listener: what its pages may do, what stored files may not, and how people sign in.
+//! The console's listener: the content security policies of its pages and of stored objects, and sign-in.
 
 use crate::support::client::{Call, TestResponse, send};
 use crate::support::model::Model;
@@ -38,7 +38,7 @@ async fn console(sign_in: Vec<SignInConfig>) -> ModelServer {
     ModelServer::with_admin(model, HttpConfig { audit, ..HttpConfig::default() }, &admin).await
 }
 
-/// What a browser gets there.
+/// Sends a GET as a browser would.
 async fn browse(address: SocketAddr, path: &str, headers: &[(&str, &str)]) -> TestResponse {
     let request = Request::get(path).header("host", address.to_string()).header("accept", "text/html,*/*");
     let request = headers.iter().fold(request, |request, (name, value)| request.header(*name, *value));
@@ -76,7 +76,7 @@ async fn pages_have_strict_content_security_policy() {
     );
     world.stop().await;
 
-    // Where S3 alone is served, there are no pages.
+    // An S3-only listener serves no console pages.
     let plain = ModelServer::start().await;
     assert!(!browse(plain.address, "/-/console/", &[]).await.status.is_success());
     assert!(!browse(plain.address, "/", &[]).await.status.is_redirection());
@@ -97,7 +97,7 @@ async fn stored_html_is_sandboxed() {
     ok(put.header("content-type", "text/html").body(html)).await;
     let read = ok(Call::new("GET", "/photos/a.html", ALICE)).await;
     assert_eq!((header(&read, "content-type"), read.text().as_str()), ("text/html", html));
-    // Also what is refused, and what the API says: all of it may repeat what somebody stored.
+    // Errors and API responses are sandboxed too, since they may echo stored content.
     let rejected = browse(world.address, "/photos/a.html", &[]).await;
     assert_eq!(rejected.status, StatusCode::FORBIDDEN);
     let whoami = Call::new("GET", "/-/admin/v1/whoami", ALICE).service("tenfour");
@@ -105,11 +105,11 @@ async fn stored_html_is_sandboxed() {
         assert_eq!(header(response, "content-security-policy"), "sandbox allow-downloads");
         assert_eq!(header(response, "x-content-type-options"), "nosniff");
     }
-    // Nor is it given to a page that would run it, whoever signed the link.
+    // An object cannot be loaded as a script, whoever signed the URL.
     let script = Call::new("GET", "/photos/a.html", ALICE).header("sec-fetch-dest", "script");
     assert_eq!(script.send(world.address).await.status, StatusCode::FORBIDDEN);
     ok(Call::new("GET", "/photos/a.html", ALICE).header("sec-fetch-dest", "image")).await;
-    // A console whose host begins with the name of a bucket is a console all the same.
+    // The console works even if its host name starts with a bucket's name.
     ok(Call::new("GET", "/photos/a.html", ALICE).header("host", "photos.lan:9001")).await;
     world.stop().await;
 }
@@ -136,7 +136,7 @@ async fn recent_requests_require_permission() {
     world.stop().await;
 }
 
-/// An identity provider that remembers what it was asked, and believes everybody.
+/// An identity provider that records token requests, and accepts all of them.
 #[derive(Default)]
 struct MockProvider {
     url: String,
@@ -213,7 +213,7 @@ async fn sign_in_works_with_identity_provider() {
     let cookie = cookie.split(';').next().unwrap();
     provider.nonce.lock().unwrap().clone_from(&params["nonce"]);
 
-    // Who comes back without having begun, or from another attempt, gets nothing, and the provider is not asked.
+    // A callback without a matching sign-in attempt fails without contacting the provider.
     let callback = format!("/-/console/sign-in/done?code=c0de&state={}", params["state"]);
     let (foreign, known) = (format!("{callback}&iss=https%3A%2F%2Fid.example"), [("cookie", cookie)]);
     for (path, headers) in [
@@ -237,7 +237,7 @@ async fn sign_in_works_with_identity_provider() {
     );
     let exchanged = provider.exchanged.lock().unwrap().clone();
     let [(authorization, form)] = &exchanged[..] else { panic!("one exchange: {exchanged:?}") };
-    // RFC 6749 has both parts encoded before they are joined.
+    // RFC 6749 requires both parts to be encoded before they are joined.
     assert_eq!(authorization, "Basic dGVuZm91cjpzM2NyZXQlMkYx");
     assert_eq!(
         URL_SAFE_NO_PAD.encode(digest(&SHA256, form["code_verifier"].as_bytes())),

@@ -1,4 +1,4 @@
-//! Pages of other origins, over the reference model: what is answered to browsers needs no cluster.
+//! CORS, tested over the reference model, since it needs no cluster.
 
 use crate::support::client::{Call, send};
 use crate::support::model::Model;
@@ -42,7 +42,7 @@ async fn cors_uses_cached_rules_when_refresh_fails() {
     };
     assert_eq!(preflight("http://page").await, StatusCode::OK);
     model.metadata_down.store(true, Ordering::Relaxed);
-    // By then, what is known is no longer fresh.
+    // Let the cached configuration become stale.
     tokio::time::sleep(Duration::from_millis(1100)).await;
     assert_eq!(preflight("http://page").await, StatusCode::OK);
     assert!(preflight("http://other").await.is_server_error(), "a newer rule may allow it");

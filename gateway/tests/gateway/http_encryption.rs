@@ -1,4 +1,4 @@
-//! Encryption at rest as clients see it: over the reference model, which keeps what is said of objects, and over a real cluster.
+//! Encryption at rest as clients see it, over the reference model (which stores the objects' encryption attributes) and over a real cluster.
 
 use crate::native_cluster::body;
 use crate::support::client::{Call, TestResponse};
@@ -29,7 +29,7 @@ const SSE: &str = "x-amz-server-side-encryption";
 const SSE_KEY: &str = "x-amz-server-side-encryption-aws-kms-key-id";
 const CHECKSUM_MODE: (&str, &str) = ("x-amz-checksum-mode", "ENABLED");
 
-/// What the model is told of the key that wraps what names none.
+/// Key documents for each state of the default key.
 const ENABLED: &str = r#"{"id":"default"}"#;
 const DISABLED: &str = r#"{"id":"default","state":"disabled"}"#;
 const PENDING_DELETION: &str = r#"{"id":"default","state":"pending-deletion"}"#;
@@ -71,7 +71,7 @@ async fn encryption_matches_s3_for_boto3_and_aws_cli() {
     gateway.shutdown().await;
 }
 
-/// Lets alice do these, besides what she may in her own buckets.
+/// Allows alice these actions on the key `orders`.
 async fn allow(address: SocketAddr, actions: &[&str]) {
     let resource = "arn:aws:kms:us-east-1:000000000000:key/orders";
     let statement = json!({ "Effect": "Allow", "Action": actions, "Resource": resource });
@@ -127,7 +127,7 @@ async fn restricted_key_requires_policy_permission() {
     assert_eq!(put_and_get().await, (200, 403));
     allow(address, &["kms:Decrypt"]).await;
     assert_eq!(put_and_get().await, (403, 200));
-    // Parts are added by who can do both.
+    // Multipart uploads need both permissions.
     let begin =
         || Call::new("POST", "/shop/d?uploads", ALICE).header(SSE, "aws:kms").header(SSE_KEY, "orders");
     let head = Call::new("HEAD", "/shop/a", ALICE).header(CHECKSUM_MODE.0, CHECKSUM_MODE.1);
@@ -159,7 +159,7 @@ async fn restricted_key_requires_policy_permission() {
     gateway.shutdown().await;
 }
 
-/// The request that completes an upload of one part.
+/// Builds the request that completes a one-part upload.
 fn complete_call(path: &str, part: &TestResponse) -> Call {
     let tag = part.headers["etag"].to_str().unwrap();
     let part_xml = format!("<Part><ETag>{tag}</ETag><PartNumber>1</PartNumber></Part>");
@@ -167,7 +167,7 @@ fn complete_call(path: &str, part: &TestResponse) -> Call {
     Call::new("POST", path, ALICE).body(list)
 }
 
-/// Begins an upload with SSE-KMS, and adds a part; the request that completes it.
+/// Starts an SSE-KMS upload with one part, and returns the request that completes it.
 async fn upload(address: SocketAddr) -> Call {
     let started =
         Call::new("POST", "/photos/parts?uploads", ALICE).header(SSE, "aws:kms").send(address).await;
@@ -178,7 +178,7 @@ async fn upload(address: SocketAddr) -> Call {
     complete_call(&path, &part)
 }
 
-/// Changes the key; gateways hear of it when they ask.
+/// Changes the default key. Gateways see the change on their next refresh.
 fn set_key(model: &Model, document: &str) {
     model.change(|config| {
         let documents = &mut Arc::make_mut(&mut config.identities).documents;
@@ -232,7 +232,7 @@ async fn upload_cannot_complete_while_its_key_is_unusable() {
         assert_eq!(response().await, (status, code.to_owned()));
         assert_eq!(world.model.counts(), (0, 1), "{code}");
     };
-    // The gateway has not heard of it, and the commit has.
+    // The gateway's cached configuration is stale, but the commit sees the change.
     set_key(&world.model, DISABLED);
     rejected(503, "ServiceUnavailable").await;
     for (key, status, code) in [

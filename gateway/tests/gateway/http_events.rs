@@ -1,4 +1,4 @@
-//! Events of buckets, from requests over HTTP to a webhook.
+//! Bucket notifications, from HTTP requests to a webhook.
 
 use crate::support::client::{Call, TestResponse};
 use crate::support::front::serve;
@@ -25,7 +25,7 @@ use tokio::time::timeout;
 const ROOT: (&str, &str) = ("root", "secret");
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A webhook that hands on what it takes.
+/// A webhook that forwards accepted events to a channel.
 struct MockWebhook {
     address: SocketAddr,
     received: mpsc::UnboundedReceiver<String>,
@@ -72,7 +72,7 @@ impl MockWebhook {
     }
 }
 
-/// The value of a member of JSON that is text or a number, wherever it is.
+/// Extracts a string or number field from anywhere in a JSON text.
 fn json_field<'a>(json: &'a str, name: &str) -> &'a str {
     let rest = json.split_once(&format!("\"{name}\":")).map_or("", |(_, rest)| rest);
     rest.split([',', '}']).next().unwrap_or_default().trim_matches('"')

@@ -1,5 +1,4 @@
-//! The HTTP front over the reference model, by requests signed by hand: what must be refused, and what a broken client or
-//! a broken object must not lead to.
+//! The HTTP front end over the reference model, with manually signed requests: what it must reject, and how it handles broken clients and objects.
 
 use crate::support::client::{Call, form, send};
 use crate::support::model::{COMPLETES_SUFFIX, Model, READ_FAILS_SUFFIX};
@@ -81,7 +80,7 @@ async fn invalid_range_is_ignored() {
                 assert_eq!(fetched.text(), if method == "GET" { "hello world" } else { "" });
             }
         }
-        // It is no way round the signature, nor into somebody else's bucket.
+        // An invalid range bypasses neither the signature check nor authorisation.
         let wrong = Call::new("GET", "/photos/k", (ALICE.0, "wrong")).header("range", range);
         let rejected = wrong.send(world.address).await;
         assert_eq!(rejected.code(), "SignatureDoesNotMatch");
@@ -179,7 +178,7 @@ async fn failed_bucket_delete_keeps_remaining_uploads() {
 #[tokio::test]
 async fn upload_listing_terminates_for_any_key() {
     let world = with_bucket().await;
-    // The third is behind the marker by which a rolled-up prefix is passed.
+    // The third key sorts after the marker that is used to skip a common prefix.
     for key in ["a/1", "a/2", "a/%F4%8F%BF%BF%F4%8F%BF%BF", "b", "c/1"] {
         let made = Call::new("POST", &format!("/photos/{key}?uploads"), ALICE).send(world.address).await;
         assert_eq!(made.status, StatusCode::OK, "{}", made.text());
@@ -309,7 +308,7 @@ async fn only_names_below_the_domain_are_buckets() {
         assert_eq!(call("GET", host, "/photos/k").await.text(), "x", "{host}");
         assert_eq!(call("GET", host, HEALTH_PATH).await.text(), "ok\n", "{host}");
     }
-    // There, it is the name of an object for those who sign.
+    // On a bucket's host, a signed request for this path addresses an object.
     assert_eq!(call("GET", below, HEALTH_PATH).await.code(), "NoSuchKey");
     let unsigned = Request::get(HEALTH_PATH).header("host", below).body(Full::new(Bytes::new())).unwrap();
     assert_eq!(send(world.address, unsigned).await.text(), "ok\n");
@@ -403,7 +402,7 @@ async fn new_users_get_immediate_access_to_own_buckets_only() {
     let world = with_bucket().await;
     Call::new("PUT", "/photos/k", ALICE).body("x").send(world.address).await;
     let code = |method, path: &str, user: (&str, &str)| {
-        // An empty body would go without a length.
+        // An empty body would be sent without a length.
         let call = Call::new(method, path, user).body(if path.ends_with("/k") { "x" } else { "" });
         let address = world.address;
         async move { call.send(address).await.code() }
@@ -417,7 +416,7 @@ async fn new_users_get_immediate_access_to_own_buckets_only() {
     world.model.add_user("CAROL", "carol", true);
     assert_eq!(code("GET", "/photos/k", ("CAROL", "carol")).await, "", "a newly created administrator");
     world.model.add_user("CAROL", "other", true);
-    // The front still has the old secret cached: the newer version of users refuses what was signed with it.
+    // The front end still has the old secret cached, but the newer configuration rejects requests signed with it.
     assert_eq!(code("GET", "/photos/k", ("CAROL", "carol")).await, "AccessDenied");
     world.stop().await;
 }
@@ -486,7 +485,7 @@ async fn one_chunk_of_any_size_is_streamed() {
     let call = Call::new("PUT", "/photos/chunk", ALICE)
         .header("x-amz-decoded-content-length", &data.len().to_string())
         .payload("STREAMING-UNSIGNED-PAYLOAD-TRAILER");
-    // Without x-amz-trailer the library refuses it; with one that is announced, it must come.
+    // The library requires `x-amz-trailer`, and a trailer that is announced must be sent.
     let rejected = call.clone().body(body.clone()).send(world.address).await;
     assert_eq!(rejected.status, StatusCode::BAD_REQUEST);
     let call = call.header("x-amz-trailer", "x-amz-checksum-crc32");
@@ -504,7 +503,7 @@ fn crc32(bytes: &[u8]) -> String {
     base64::engine::general_purpose::STANDARD.encode((value as u32).to_be_bytes())
 }
 
-/// Whether Python has boto3 here. `./check` installs it; elsewhere this file's test has nothing to run.
+/// Whether boto3 is installed. `./check` installs it; without it, the test is skipped.
 pub fn has_boto3() -> bool {
     Command::new("python3").args(["-c", "import boto3"]).output().is_ok_and(|output| output.status.success())
 }

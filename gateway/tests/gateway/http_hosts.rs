@@ -1,4 +1,4 @@
-//! Buckets in the names of hosts: read where a domain says so, and nowhere taken for something else.
+//! Virtual-hosted buckets: recognised below the configured domain, and never misread as path-style elsewhere.
 
 use crate::support::client::{Call, TestResponse, form, send};
 use crate::support::model::Model;
@@ -15,7 +15,7 @@ use tenfour_ops::users::ConfigRefresher;
 use tenfour_s3::HttpConfig;
 use time::{Duration, OffsetDateTime};
 
-/// A request to a host by this name.
+/// Sends a request with the given `Host` header.
 async fn send_to_host(
     world: &ModelServer,
     host: &str,
@@ -73,7 +73,7 @@ async fn bucket_in_host_is_never_misread() {
             assert!(is_rejected(&response), "{host} {method} {path}: {}", response.text());
         }
         assert_eq!(send_to_host(&world, host, "HEAD", "/k", b"").await.status, StatusCode::BAD_REQUEST);
-        // Who does not prove who it is, is told that and no more.
+        // Unauthenticated requests get only the authentication error.
         let unsigned = Request::get("/?list-type=2").header("host", host).body(Full::new(Bytes::new()));
         assert_eq!(send(world.address, unsigned.unwrap()).await.code(), "AccessDenied");
         let wrong = Call::new("GET", "/", (ALICE.0, "wrong")).header("host", host);
@@ -87,7 +87,7 @@ async fn bucket_in_host_is_never_misread() {
 #[tokio::test]
 async fn uncached_bucket_is_recognized_in_host() {
     let world = with_buckets().await;
-    // Another gateway made it.
+    // Simulate a bucket created by another gateway.
     world.model.change(|config| {
         let mut other = config.buckets.values().next().unwrap().clone();
         other.name = tenfour_types::BucketName::new("fresh").unwrap();
@@ -119,7 +119,7 @@ async fn other_hosts_use_path_style() {
             StatusCode::NO_CONTENT
         );
     }
-    // A bucket that is not there is not empty.
+    // A missing bucket must not be listed as empty.
     let listed = send_to_host(&world, "typo.store.lan", "GET", "/?list-type=2", b"").await;
     assert_eq!(listed.code(), "InvalidRequest", "{}", listed.text());
     assert!(listed.text().contains("`domain`"), "{}", listed.text());
@@ -168,23 +168,23 @@ async fn subdomain_names_the_bucket() {
             "{host}"
         );
     }
-    // As curl sends it, unless it is told otherwise. It is no call of IAM.
+    // curl's default content type must not be mistaken for an IAM call.
     send_to_host(&world, below, "PUT", "/k", b"x").await;
     let delete = Call::new("POST", "/?delete", ALICE).header("host", below);
     let delete = delete.header("content-type", "application/x-www-form-urlencoded");
     let deleted = delete.body("<Delete><Object><Key>k</Key></Object></Delete>").send(world.address).await;
     assert!(deleted.text().contains("<Deleted><Key>k</Key>"), "{}", deleted.text());
-    // Elsewhere, as without a domain.
+    // Hosts outside the domain behave as if none were configured.
     let other_domain = send_to_host(&world, "photos.store.lan", "GET", "/?list-type=2", b"").await;
     assert!(is_rejected(&other_domain), "{}", other_domain.text());
     let missing = send_to_host(&world, "typo.s3.example.com", "GET", "/?list-type=2", b"").await;
     assert_eq!(missing.code(), "NoSuchBucket");
-    // What goes to an object waits for no question about buckets.
+    // Object requests do not wait for a configuration refresh.
     world.model.metadata_down.store(true, Ordering::Relaxed);
     assert_eq!(send_to_host(&world, below, "PUT", "/photo.jpg", b"x").await.status, StatusCode::OK);
     assert_eq!(send_to_host(&world, below, "DELETE", "/photo.jpg", b"").await.status, StatusCode::NO_CONTENT);
     world.model.metadata_down.store(false, Ordering::Relaxed);
-    // Nobody can name a bucket so that the gateway's own name is lost.
+    // No bucket name can shadow the gateway's own host name.
     Call::new("PUT", "/s3", BOB).send(world.address).await;
     Call::new("PUT", "/s3x", BOB).send(world.address).await;
     assert_eq!(send_to_host(&world, "s3.example.com", "GET", "/", b"").await.status, StatusCode::OK);
@@ -202,7 +202,7 @@ async fn gateway_hostname_is_protected_and_recoverable_without_domain() {
         assert!(made.text().contains("`domain = ") && made.code() == "InvalidRequest", "{}", made.text());
     }
     assert_eq!(send_to_host(&world, gateway_host, "PUT", "/store", b"").await.status, StatusCode::OK);
-    // By another name of the gateway, it can be made.
+    // The bucket can be created through another host name of the gateway.
     assert_eq!(send_to_host(&world, "localhost:9000", "PUT", "/gw1", b"").await.status, StatusCode::OK);
     for (method, path) in [("GET", "/"), ("DELETE", "/store"), ("DELETE", "/gw1/k")] {
         assert!(is_rejected(&send_to_host(&world, gateway_host, method, path, b"").await), "{method} {path}");

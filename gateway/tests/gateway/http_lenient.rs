@@ -1,4 +1,4 @@
-//! Requests that are written otherwise than the S3 library of the front wants them, and that S3 takes.
+//! Requests that S3 accepts, although the front end's S3 library rejects their format.
 
 use crate::support::client::{Call, TestResponse, send};
 use crate::support::rdma_front::eventually;
@@ -8,7 +8,7 @@ use hyper::StatusCode;
 use std::sync::atomic::Ordering::Relaxed;
 use tokio::task::JoinSet;
 
-/// As the SDK for Java writes a date, and as that for Rust does.
+/// Dates as the Java SDK and the Rust SDK format them.
 const DATES: [&str; 2] = ["Tue, 9 Aug 2022 01:01:01 GMT", "Tue, 09 Aug 2022 01:01:01.123 GMT"];
 
 async fn with_bucket() -> ModelServer {
@@ -17,7 +17,7 @@ async fn with_bucket() -> ModelServer {
     world
 }
 
-/// The answer to what must succeed.
+/// Sends a request that must succeed.
 async fn send_ok(world: &ModelServer, call: Call) -> TestResponse {
     let description = format!("{} {} {:?}", call.method, call.path, call.headers);
     let response = call.send(world.address).await;
@@ -64,7 +64,7 @@ async fn conditions_accept_all_date_formats() {
             assert_eq!(status(read(), "if-unmodified-since", "no date").await, 200);
             let old = "Tuesday, 09-Aug-22 01:01:01 GMT";
             assert_eq!(status(read(), "if-unmodified-since", old).await, 412);
-            // What else is asked for stays.
+            // The other headers still apply.
             assert_eq!(status(read().header("range", "bytes=0-1"), "if-modified-since", date).await, 206);
         }
         assert_eq!(status(copy(), "x-amz-copy-source-if-unmodified-since", date).await, 412);
@@ -95,7 +95,7 @@ async fn normalized_copy_respects_concurrency_limit() {
     let (model, address) = (world.model.clone(), world.address);
     let copy = |to: &str| Call::new("PUT", to, ALICE).header("x-amz-copy-source", "/photos/k");
     let mut copies = JoinSet::new();
-    // They take all turns there are.
+    // These copies take all the permits.
     for to in ["/photos/1", "/photos/2", "/photos/3", "/photos/4"] {
         model.hangs_next.store(true, Relaxed);
         let copy = copy(to);
@@ -104,7 +104,7 @@ async fn normalized_copy_respects_concurrency_limit() {
     }
     let odd = copy("/photos/odd").header("x-amz-copy-source-if-modified-since", DATES[0]);
     copies.spawn(async move { odd.send(address).await });
-    // A copy that does not wait is done before all these are.
+    // A copy that bypassed the limit would finish before these requests do.
     for _ in 0..30 {
         send_ok(&world, Call::new("HEAD", "/photos/k", ALICE)).await;
     }

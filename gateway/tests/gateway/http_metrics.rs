@@ -1,4 +1,4 @@
-//! What is counted of requests, and which of them are traced.
+//! Request metrics and trace sampling.
 
 use crate::support::client::Call;
 use crate::support::model::Model;
@@ -32,7 +32,7 @@ fn put(path: &str, body: &str) -> Call {
     Call::new("PUT", path, ALICE).header("content-length", &body.len().to_string()).body(body)
 }
 
-/// How many requests did that and ended so.
+/// Returns the number of requests with this operation and status class.
 fn request_count(metrics: &RequestMetrics, operation: &str, status: &str) -> u64 {
     let all =
         metrics.requests.iter().filter(|ended| (&*ended.operation, &*ended.status) == (operation, status));
@@ -89,7 +89,7 @@ async fn each_request_is_counted_once_by_operation_and_status() {
     assert!(metrics.slowest.iter().any(|slow| slow.path == "/photos/a%20b" && slow.id.len() == 16));
 }
 
-/// Takes what is posted there, one body at a time.
+/// Starts a mock collector that forwards each request to a channel.
 async fn collector() -> (String, mpsc::UnboundedReceiver<String>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let (url, (sender, bodies)) =

@@ -1,4 +1,4 @@
-//! Load balancers in front of a gateway: who their clients are, for policies and for the audit log.
+//! Client addresses behind load balancers, as seen by policies and the audit log.
 
 use crate::support::client::Call;
 use crate::support::model::Model;
@@ -10,12 +10,12 @@ use tenfour_ops::audit::{AuditConfig, AuditLog, AuditTarget, FileTarget, OnFailu
 use tenfour_ops::requester::POLICY;
 use tenfour_s3::{HttpConfig, Proxies};
 
-/// Nobody reads but over TLS and from this network.
+/// Denies reads unless they use TLS and come from 203.0.113.0/24.
 const RESTRICTIVE_POLICY: &str = r#"{"Version": "2012-10-17", "Statement": [
     {"Effect": "Deny", "Principal": "*", "Action": "s3:GetObject", "Resource": "arn:aws:s3:::photos/*", "Condition": {"Bool": {"aws:SecureTransport": "false"}}},
     {"Effect": "Deny", "Principal": "*", "Action": "s3:GetObject", "Resource": "arn:aws:s3:::photos/*", "Condition": {"NotIpAddress": {"aws:SourceIp": "203.0.113.0/24"}}}]}"#;
 
-/// What GETs are answered with that say to be forwarded for somebody, and from where the audit log has them.
+/// Sends a GET with each set of forwarding headers, and returns the statuses and the audit log's source addresses.
 async fn read(proxies: Proxies, forwarded: &[&[(&str, &str)]]) -> (Vec<StatusCode>, Vec<String>) {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("audit.log");
@@ -58,7 +58,7 @@ async fn policies_and_audit_log_see_clients_behind_trusted_proxies() {
     let (responses, sources) = read(trusted, &forwarded).await;
     assert_eq!(responses, [200_u16, 403, 403, 403]);
     assert_eq!(sources, ["203.0.113.9", "192.0.2.1", "127.0.0.1", "203.0.113.9"]);
-    // Where TLS does not end there, and for everybody else, the connection counts.
+    // If the proxy does not terminate TLS, or is not trusted, the connection's own properties apply.
     let (responses, sources) = read(Proxies::new(&["127.0.0.1"], false).unwrap(), &forwarded[..1]).await;
     assert_eq!((responses, sources), (vec![StatusCode::FORBIDDEN], vec!["203.0.113.9".to_owned()]));
     let other_proxies = Proxies::new(&["203.0.113.0/24"], true).unwrap();

@@ -1,4 +1,4 @@
-//! Quotas of buckets over a real cluster, as boto3 meets them.
+//! Bucket quotas over a real cluster, tested with boto3.
 
 use crate::support::client::Call;
 use crate::support::front::serve;
@@ -36,7 +36,7 @@ async fn bucket_quota_limits_uploads_copies_and_versions() {
             }
         };
         timeout(Duration::from_secs(60), counted()).await.unwrap();
-        // Gateways deal it out when they meet it.
+        // Gateways distribute the quota's shares on first use.
         let change =
             BucketChange::Document { name: Quota::BUCKET_DOCUMENT.to_owned(), text: Some(quota.to_string()) };
         cluster.command(ClusterCommand::ChangeBucket { bucket, change }).await;

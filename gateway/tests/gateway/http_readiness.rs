@@ -1,4 +1,4 @@
-//! What load balancers are told, over a real gateway, nodes and metadata replicas, all in this process.
+//! Health and readiness probes, over a real gateway, nodes and metadata replicas, all in this process.
 
 use crate::support::client::send;
 use crate::support::front::open_http;
@@ -11,7 +11,7 @@ use std::time::Duration;
 use tenfour_s3::{HEALTH_PATH, HttpConfig, ListenSocket, READY_PATH};
 use tokio::time::{Instant, sleep};
 
-/// However slow the machine is.
+/// Generous enough for slow machines.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 fn loopback() -> HttpConfig {
@@ -24,7 +24,7 @@ async fn probe(address: SocketAddr, path: &str) -> (StatusCode, String) {
     (response.status, response.text())
 }
 
-/// Waits until it is not ready for this reason, or ready for none; the process lives all the time.
+/// Waits until the gateway is not ready for `reason`, or is ready if that is `None`. The health probe must succeed throughout.
 async fn wait_for_readiness(address: SocketAddr, reason: Option<&str>) {
     let started = Instant::now();
     loop {

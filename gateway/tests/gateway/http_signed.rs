@@ -1,4 +1,4 @@
-//! Signatures as all clients make them, the region that they are for, and what a form's sender is told.
+//! Tests of signature variants, signing regions, POST form responses and TLS clients.
 
 use crate::support::client::{Call, send};
 use crate::support::model::Model;
@@ -33,7 +33,7 @@ async fn date_header_is_accepted() {
     assert_eq!(put.status, StatusCode::OK, "{}", put.text());
     let get = Call::new("GET", "/photos/k", ALICE).date_header("date");
     assert_eq!(get.send(server.address).await.text(), "x");
-    // Another date is not what was signed, and one of long ago is none of today.
+    // A changed date invalidates the signature, and a missing date is rejected.
     let mut moved = get.request(server.address);
     let later = (OffsetDateTime::now_utc() + Duration::MINUTE).unix_timestamp();
     let later = OffsetDateTime::from_unix_timestamp(later).unwrap().format(&Rfc3339).unwrap();
@@ -87,7 +87,7 @@ async fn recreating_bucket_succeeds_only_in_us_east_1() {
     server.stop().await;
 }
 
-/// A form that stores `a b/ä`, signed by version 2.
+/// Builds a SigV2-signed POST form that stores `a b/ä`.
 fn form_v2(user: (&str, &str), until: OffsetDateTime, extra_fields: &[(&str, &str)]) -> Request<Full<Bytes>> {
     let fields = [&[("key", "a b/ä")], extra_fields].concat();
     let conditions: Vec<String> =
@@ -181,7 +181,7 @@ async fn form_response_has_object_location() {
     server.stop().await;
 }
 
-/// Files for TLS as `openssl req -x509` writes them: the certificate says that it is an authority's.
+/// Writes TLS files as `openssl req -x509` does: the certificate is marked as a CA.
 fn write_certificate(dir: &std::path::Path) -> TlsFiles {
     let key = rcgen::KeyPair::generate().unwrap();
     let mut parameters = rcgen::CertificateParams::new(["127.0.0.1".to_owned()]).unwrap();

@@ -1,4 +1,4 @@
-//! Temporary credentials over a real cluster: as boto3 and the AWS CLI get and use them, and over RDMA.
+//! Tests of temporary credentials against a real cluster, with boto3 and the AWS CLI, and over RDMA.
 
 use crate::support::client::Call;
 use crate::support::front::serve;
@@ -21,9 +21,9 @@ use tokio::time::sleep;
 
 const ROOT: (&str, &str) = ("root", "secret");
 const ALICE: (&str, &str) = ("ALICE", "alice-secret-key");
-/// A session that lost its right is shown out within a second.
+/// Time within which a revoked session must be disconnected.
 const REVOCATION_DEADLINE: Duration = Duration::from_secs(1);
-/// As long as credentials are good that expire here.
+/// Lifetime of the credentials that expire during the test.
 const LIFETIME: Duration = Duration::from_secs(6);
 
 fn alice(enabled: bool) -> ClusterCommand {
@@ -36,7 +36,7 @@ fn alice_with(secret_key: &str, enabled: bool) -> ClusterCommand {
     ClusterCommand::PutUser { user }
 }
 
-/// Puts a new secret in the place of the one that sessions come from.
+/// Replaces the secret from which session credentials are derived.
 async fn rotate_session_secret(cluster: &Cluster, config: &Config, secret: u8) {
     let document = (KEY_DOCUMENT.to_owned(), Some(new_key_document([secret; 32])));
     let revision = config.identities.revision;
@@ -44,7 +44,7 @@ async fn rotate_session_secret(cluster: &Cluster, config: &Config, secret: u8) {
     cluster.command(ClusterCommand::ChangeIdentities { change }).await;
 }
 
-/// Alice's access key, secret key and token for some time.
+/// Issues temporary credentials for Alice: access key, secret key and token.
 fn issue(config: &Config, name: &str, lifetime: Duration) -> (String, String, String) {
     let keys = sessions::keys(config).unwrap();
     let now_s = now_ms() / 1000;
@@ -79,7 +79,7 @@ async fn probe(client: &Client) -> Result<(), Error> {
     client.head_object("data", "k", &GetOptions::default()).await.map(drop)
 }
 
-/// How long it goes on, and the code by which it ends.
+/// Sends requests until one is rejected. Returns the elapsed time and the error code.
 async fn wait_for_termination(client: &Client) -> (Duration, String) {
     let started = Instant::now();
     loop {

@@ -1,4 +1,4 @@
-//! Text that objects keep in headers: any language, and however many entries.
+//! Tests of text stored in object headers: non-ASCII values, and large numbers of metadata entries.
 
 use crate::support::client::{Call, TestResponse};
 use crate::support::{ALICE, ModelServer};
@@ -13,7 +13,7 @@ async fn with_bucket() -> ModelServer {
     server
 }
 
-/// With a lifecycle rule for all its objects, whose id has characters that headers do not take.
+/// Starts a server with a bucket-wide lifecycle rule, whose id has characters that are invalid in headers.
 async fn with_rule(action: &str) -> ModelServer {
     let server = with_bucket().await;
     let rule = format!("<ID>a \"b\"\nä</ID><Filter/><Status>Enabled</Status>{action}");
@@ -61,7 +61,7 @@ async fn non_ascii_file_names_round_trip() {
         let fetched = send_ok(Call::new("GET", &format!("/photos/{key}"), ALICE)).await;
         texts.iter().for_each(|(name, value)| assert_header(&fetched, name, value));
     }
-    // What nobody signed does not count.
+    // Normalisation must not bypass signature verification.
     let unsigned = Call::new("PUT", "/photos/k", (ALICE.0, "wrong")).header("content-disposition", NAME);
     assert_eq!(unsigned.body("x").send(server.address).await.code(), "SignatureDoesNotMatch");
     server.stop().await;

@@ -1,4 +1,4 @@
-//! Versions of objects over a real gateway, real nodes and real metadata replicas, as boto3 sees them.
+//! Tests of object versioning with boto3, against a real gateway, nodes and metadata replicas.
 
 use crate::support::client::{Call, TestResponse};
 use crate::support::front::open_http;
@@ -15,7 +15,7 @@ use tokio::time::timeout;
 
 const ROOT: (&str, &str) = ("root", "secret");
 
-/// A gateway and its HTTP front.
+/// A gateway and its HTTP server.
 struct HttpFront {
     gateway: Gateway,
     address: SocketAddr,
@@ -47,7 +47,7 @@ impl HttpFront {
     }
 }
 
-/// Whether Python has boto3 here. `./check` installs it; elsewhere this test has nothing to run.
+/// Returns whether boto3 is installed. `./check` installs it; without it, the test is skipped.
 fn has_boto3() -> bool {
     Command::new("python3").args(["-c", "import boto3"]).output().is_ok_and(|output| output.status.success())
 }
@@ -77,7 +77,7 @@ async fn versioning_matches_s3_for_boto3() {
     front.close().await;
 }
 
-/// Buckets are cached by gateways, which hear of a change with the next answer of the metadata service.
+/// Gateways cache bucket settings, and learn of a change from the next metadata response.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn gateway_with_stale_settings_serves_versions() {
     let cluster = Cluster::start(14, 1).await;
@@ -88,7 +88,7 @@ async fn gateway_with_stale_settings_serves_versions() {
         bucket += 1;
         let path = format!("/bucket-{bucket}");
         assert_eq!(one.request("PUT", &path, "").await.status, StatusCode::OK);
-        // Now the other knows the bucket as one without versions.
+        // The other gateway now has the bucket cached as unversioned.
         assert_eq!(other.request("PUT", &format!("{path}/k"), "0").await.status, StatusCode::OK);
         assert_eq!(one.request("PUT", &format!("{path}?versioning"), enabled).await.status, StatusCode::OK);
         let stored = one.request("PUT", &format!("{path}/k"), "1").await;

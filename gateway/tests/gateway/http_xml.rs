@@ -1,4 +1,4 @@
-//! XML in requests and answers over the front, the sources of copies, and the checksums of what clients send: nothing is taken for something else.
+//! Tests that XML requests and responses, copy sources and client checksums are never misinterpreted.
 
 use crate::support::client::{Call, TestResponse};
 use crate::support::{ALICE, ModelServer};
@@ -18,7 +18,7 @@ async fn with_bucket() -> ModelServer {
     server
 }
 
-/// The answer to what must succeed.
+/// Sends a request, and asserts that it succeeds.
 async fn send_ok(server: &ModelServer, call: Call) -> TestResponse {
     let description = format!("{} {}", call.method, call.path);
     let response = call.send(server.address).await;
@@ -46,7 +46,7 @@ fn decoded(text: &str) -> String {
     String::from_utf8(bytes).unwrap()
 }
 
-/// The keys of an answer as a reader of XML 1.0 has them, or what it refuses. One that is `lenient` takes references to all characters.
+/// Extracts the keys from a response as an XML 1.0 parser would, or returns its error. A `lenient` parser accepts references to any character.
 fn keys(xml: &str, lenient: bool) -> Result<Vec<String>, String> {
     let check = |character: char| match character {
         '\t' | '\n' | '\r' | ' '..='\u{fffd}' | '\u{10000}'.. => Ok(character),
@@ -75,12 +75,12 @@ fn keys(xml: &str, lenient: bool) -> Result<Vec<String>, String> {
     }
 }
 
-/// The first key of a listing as it is written there.
+/// Returns the first key of a listing, still XML-escaped.
 fn written_key(xml: &str) -> &str {
     xml.split_once("<Key>").unwrap().1.split_once("</Key>").unwrap().0
 }
 
-/// Stores a key, lists it, and deletes it as it was listed.
+/// Stores a key, lists it, and deletes it using the listed form.
 async fn round_trip(server: &ModelServer, key: &str) -> Result<(), String> {
     let path = format!("/photos/{}", encoded(key));
     send_ok(server, Call::new("PUT", &path, ALICE).body("x")).await;
@@ -167,7 +167,7 @@ async fn xml_is_parsed_like_s3() {
     assert!(!quiet.text().contains("<Deleted>"), "{}", quiet.text());
     assert_eq!(server.model.counts(), (0, 0));
 
-    // Of a key that XML 1.0 does not have: all answers are well-formed.
+    // With a key that XML 1.0 cannot represent, all responses are still well-formed.
     let started = send_ok(&server, Call::new("POST", "/photos/a%01?uploads", ALICE)).await.text();
     assert_eq!(keys(&started, false), Ok(Vec::new()));
     let id = started.split_once("<UploadId>").unwrap().1.split_once('<').unwrap().0;
@@ -237,7 +237,7 @@ async fn checksums_of_all_kinds_are_verified() {
     let id = started.split_once("<UploadId>").unwrap().1.split_once('<').unwrap().0;
     let part = format!("/photos/parts?partNumber=1&uploadId={id}");
     let code = async |call: Call| call.send(server.address).await.code();
-    // Of `hello world`, computed with `awscrt.checksums` and Python's hashlib.
+    // Checksums of `hello world`, computed with `awscrt.checksums` and Python's hashlib.
     for (kind, correct) in [
         ("md5", "XrY7u+Ae7tCTyyK7j1rNww==".to_owned()),
         ("sha512", STANDARD.encode(aws_lc_rs::digest::digest(&SHA512, b"hello world"))),
@@ -256,7 +256,7 @@ async fn checksums_of_all_kinds_are_verified() {
         let delete = Call::new("POST", "/photos?delete", ALICE).header(&name, &correct);
         let list = "<Delete><Object><Key>k</Key></Object></Delete>";
         assert_eq!(code(delete.body(list)).await, "BadDigest", "{kind}");
-        // Where no bytes come that it could be held against.
+        // These requests carry no object data to verify the checksum against.
         let copy = Call::new("PUT", "/photos/copy", ALICE).header("x-amz-copy-source", "/photos/k");
         let complete = Call::new("POST", &format!("/photos/parts?uploadId={id}"), ALICE).body("<a/>");
         let create = Call::new("POST", "/photos/other?uploads", ALICE);

@@ -1,4 +1,4 @@
-//! What expires by a bucket's rules, with a real gateway, real nodes and real metadata replicas, and days that last seconds.
+//! Tests of lifecycle expiration against a real gateway, nodes and metadata replicas, with days that last a few seconds.
 
 use crate::http_front::{has_boto3, text};
 use crate::support::front::open_http;
@@ -123,7 +123,7 @@ async fn round_resumes_from_another_gateways_checkpoint() {
     let change = BucketChange::Document { name: DOCUMENT.to_owned(), text };
     cluster.command(ClusterCommand::ChangeBucket { bucket, change }).await;
 
-    // A year from now time passes by the test's word alone.
+    // Jump a year ahead, so that cluster time advances only when the test sets it.
     let day_ms = DAY.as_millis() as u64;
     let midnight_ms = (tenfour_ops::now_ms() + 31_536_000_000) / day_ms * day_ms;
     cluster.command(ClusterCommand::SetTime { now_ms: midnight_ms + 1 }).await;

@@ -1,4 +1,4 @@
-//! S3 over RDMA over the reference model: what becomes of the SDK's calls when a connection ends, a gateway stops, or nobody knows the outcome.
+//! Tests SDK calls over RDMA against the reference model: connection loss, gateway shutdown and unknown outcomes.
 
 use crate::native_front::{ALICE, PROVIDERS, model, store};
 use crate::support::rdma_front::{self, RdmaFront, eventually};
@@ -60,7 +60,7 @@ async fn buckets_are_created_listed_and_removed() {
     listener.stop().await;
 }
 
-/// Those that wait for a place on the connection when it ends are lost as little as those that run.
+/// Both in-flight reads and those queued for the connection must survive its loss.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn reads_survive_connection_loss() {
     let listener = RdmaFront::open(model().await, |_| {}).await;
@@ -88,7 +88,7 @@ async fn reads_survive_connection_loss() {
     listener.stop().await;
 }
 
-/// What runs goes on at the gateway that stops, until somebody wants no more of it.
+/// A request in progress continues on the stopping gateway until the client disconnects.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn client_fails_over_from_stopping_gateway() {
     use std::sync::atomic::Ordering::Relaxed;
@@ -141,12 +141,12 @@ async fn unknown_outcome_is_retried_only_when_safe() {
     let client = Client::connect(config.clone()).await.unwrap();
     let body = client.buffer(100).await.unwrap().freeze();
     let with = |precondition| PutOptions { precondition, ..PutOptions::default() };
-    // Without a condition: once, and the caller hears that nobody knows.
+    // An unconditional PUT is not retried, and reports an unknown outcome.
     model.hangs_next.store(true, Relaxed);
     let unknown = client.put_object("photos", "a", &body, &with(Precondition::None)).await;
     assert!(matches!(unknown, Err(Error::OutcomeUnknown)), "{unknown:?}");
     assert_eq!(model.puts.load(Relaxed), 1);
-    // With one: the second try finds an object there, which may be of the first or of somebody else.
+    // A conditional PUT is retried, but the object that it then finds could be its own or another client's.
     model.hangs_next.store(true, Relaxed);
     let unknown = client.put_object("photos", "b", &body, &with(Precondition::Absent)).await;
     assert!(matches!(unknown, Err(Error::OutcomeUnknown)), "{unknown:?}");
@@ -158,21 +158,21 @@ async fn unknown_outcome_is_retried_only_when_safe() {
     let unknown = client.put_object("photos", "b", &newer, &replaced).await;
     assert!(matches!(unknown, Err(Error::OutcomeUnknown)), "{unknown:?}");
     assert_eq!(model.puts.load(Relaxed), 3);
-    // What was there before is not ours.
+    // A conflict on the first attempt is a definite failure.
     let conflict = client.put_object("photos", "b", &body, &with(Precondition::Absent)).await.unwrap_err();
     assert_eq!(conflict.code(), Some("PreconditionFailed"));
-    // Removals: the same.
+    // An unconditional delete is not retried either.
     model.hangs_next.store(true, Relaxed);
     let unknown = client.delete_object("photos", "a", &Precondition::None).await;
     assert!(matches!(unknown, Err(Error::OutcomeUnknown)), "{unknown:?}");
-    // Who says so may overwrite.
+    // With `retry.overwrite`, an unconditional PUT is retried.
     config.retry.overwrite = true;
     let overwriting = Client::connect(config).await.unwrap();
     let body = overwriting.buffer(100).await.unwrap().freeze();
     model.hangs_next.store(true, Relaxed);
     overwriting.put_object("photos", "a", &body, &with(Precondition::None)).await.unwrap();
     assert_eq!(model.puts.load(Relaxed), 5);
-    // A push that breaks before its last byte did nothing, and is sent again whatever its condition.
+    // A push that fails before its last byte has no effect, and is retried regardless of its condition.
     drop((overwriting, client));
     listener.wait_until_empty().await;
     listener.stop().await;

@@ -1,5 +1,4 @@
-//! S3 over RDMA over a real gateway, real nodes and real metadata replicas, all in this process, by the SDK; and the same objects over
-//! HTTP.
+//! Tests the SDK over RDMA against an in-process gateway, nodes and metadata replicas, and reads the same objects over HTTP.
 
 use crate::support::client::Call;
 use crate::support::front::open_http;
@@ -58,7 +57,6 @@ impl ClusterFixture {
         Client::connect(config).await.unwrap()
     }
 
-    /// What HTTP reads.
     async fn read_over_http(&self, key: &str) -> Vec<u8> {
         let response = Call::new("GET", &format!("/bucket/{key}"), ROOT).send(self.http).await;
         assert!(response.status.is_success(), "{} {}", response.status, response.text());
@@ -118,7 +116,7 @@ async fn objects_of_every_size_round_trip_in_all_modes() {
                 assert_eq!((head.object.size, head.object.etag), (size as u64, stored.etag));
             }
         }
-        // What HTTP stored.
+        // Read an object that was stored over HTTP.
         let bytes = pattern(77, 3_000_000);
         let call =
             Call::new("PUT", "/bucket/by-http", ROOT).header("content-length", "3000000").body(bytes.clone());
@@ -149,7 +147,7 @@ async fn objects_of_every_size_round_trip_in_all_modes() {
     fixture.stop().await;
 }
 
-/// Memory that is not the client's pool's, which is far too small for any of this.
+/// Uses the caller's own memory; the client's pool is far too small for these transfers.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn caller_memory_is_used_in_place() {
     let fixture = ClusterFixture::start().await;
@@ -180,7 +178,7 @@ async fn caller_memory_is_used_in_place() {
         }
         let counters = client.host_memory_counters();
         assert_eq!((counters.zero_copy_bytes, counters.copied_bytes), (0, moved));
-        // Whoever stops waiting frees nothing that the gateway may still touch, and all is freed in the end.
+        // A cancelled call must not free memory that the gateway may still access, and all memory is freed eventually.
         let source = client.adopt_bytes(pattern(1, 5 << 20).into_boxed_slice()).freeze();
         for wait_ms in [0, 1, 3, 10] {
             let wait = Duration::from_millis(wait_ms);
@@ -204,7 +202,7 @@ async fn caller_memory_is_used_in_place() {
     fixture.stop().await;
 }
 
-/// What the gateway keeps aside from its start on; anything more would be a leak.
+/// Returns the memory that a gateway reserves at startup. Any more in use would be a leak.
 async fn held_bytes(fixture: &ClusterFixture) -> usize {
     let fresh = fixture.cluster.gateway().await;
     let held = fixture.cluster.gateway_config().pool_bytes - fresh.free_bytes();
@@ -233,7 +231,7 @@ async fn conditions_checksums_and_headers_match_s3() {
     let head = client.head_object("bucket", "k", &GetOptions::default()).await.unwrap().object;
     assert_eq!((head.headers, head.checksums), (options.headers.clone(), vec![crc.clone()]));
     let code = |error: Error| error.code().unwrap_or("none").to_owned();
-    // Again: it is there now.
+    // The same PUT now fails, because the object exists.
     let conflict = client.put_object("bucket", "k", &text, &options).await.unwrap_err();
     assert_eq!(code(conflict), "PreconditionFailed");
     let with = |change: fn(&mut PutOptions)| {
@@ -312,7 +310,7 @@ async fn listings_stream_and_uploads_complete() {
     let clients = [fixture.client(Provider::Shm).await, fixture.client(Provider::Tcp).await];
     let [client, other] = &clients;
     let empty = body(client, b"").await;
-    // Long keys, so that a listing takes many messages.
+    // Use long keys, so that a listing spans many messages.
     let keys: Vec<String> = (0..300).map(|number| format!("list/{number:04}/{}", "k".repeat(700))).collect();
     let options = PutOptions::default();
     let puts = keys.iter().map(|key| client.put_object("bucket", key, &empty, &options));
@@ -341,7 +339,7 @@ async fn listings_stream_and_uploads_complete() {
         let bad = ListOptions { from: From::Token("?".into()), ..all.clone() };
         assert_eq!(client.list("bucket", &bad).await.unwrap_err().code(), Some("InvalidArgument"));
     }
-    // An upload: parts by both ways and both providers, more than one message can name.
+    // A multipart upload using push and pull, both providers, and a part list too long for one message.
     let upload = client.create_upload("bucket", "big", &Headers::default(), None).await.unwrap();
     let large = pattern(5, 5 << 20);
     let small = pattern(6, 1000);
@@ -456,7 +454,7 @@ async fn calls_fall_back_to_http_without_rdma() {
     fixture.stop().await;
 }
 
-/// What makes no sense is refused with the same code over HTTP and natively.
+/// Asserts that invalid requests get the same error code over HTTP and RDMA.
 async fn assert_same_rejections(client: &Client, native: &Client) {
     let code = |error: Error| error.code().unwrap_or("none").to_owned();
     for client in [client, native] {
@@ -483,7 +481,7 @@ async fn assert_same_rejections(client: &Client, native: &Client) {
     }
 }
 
-/// Changes bytes on their way, both ways, that no head of a request or an answer has.
+/// Starts a proxy that corrupts 0xee bytes in both directions. That value does not occur in HTTP headers.
 async fn tampering_proxy(to: SocketAddr) -> SocketAddr {
     async fn tamper(mut from: impl AsyncRead + Unpin, mut to: impl AsyncWrite + Unpin) {
         let mut bytes = vec![0; 1 << 16];
@@ -553,7 +551,7 @@ async fn disabled_user_is_disconnected_and_client_reconnects() {
     raw.assert_disconnected().await;
     let rejected = client.head_object("bucket", "k", &GetOptions::default()).await.unwrap_err();
     assert_eq!(rejected.code(), Some("AccessDenied"));
-    // Enabled again: the same client connects anew by itself.
+    // Once the user is enabled again, the same client reconnects automatically.
     metadata.cluster(ClusterCommand::PutUser { user: user(true) }).await.unwrap().unwrap();
     let denied = client.head_object("bucket", "k", &GetOptions::default()).await.unwrap_err();
     assert_eq!(
@@ -570,7 +568,7 @@ async fn disabled_user_is_disconnected_and_client_reconnects() {
     fixture.stop().await;
 }
 
-/// In a virtual machine that has a device: `tools/with-rxe -- target/release/deps/native_cluster-… --ignored verbs::`.
+/// Run in a virtual machine with an RDMA device: `tools/with-rxe -- target/release/deps/native_cluster-… --ignored verbs::`.
 #[cfg(feature = "verbs")]
 mod verbs {
     use super::*;

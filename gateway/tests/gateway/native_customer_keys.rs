@@ -1,4 +1,4 @@
-//! Keys of clients (SSE-C) over RDMA: the same objects as over HTTP, and never over a connection that others can read.
+//! Tests SSE-C over RDMA: objects are interchangeable with HTTP, and keys are never sent over an unencrypted connection.
 
 use crate::native_cluster::body;
 use crate::native_front::{ALICE, PROVIDERS, model, store};
@@ -29,7 +29,7 @@ async fn with_key(config: ClientConfig, key: CustomerKey) -> Result<Client, Erro
     Client::connect(ClientConfig { customer_key: Some(key), ..config }).await
 }
 
-/// The same key, as HTTP has it.
+/// Builds an HTTP request with the SSE-C headers for `KEY`.
 fn http_call(method: &'static str, key: &str) -> Call {
     Call::new(method, &format!("/bucket/{key}"), ROOT)
         .header(ALGORITHM, "AES256")
@@ -64,7 +64,7 @@ async fn objects_and_parts_need_their_key_over_rdma_and_http() {
         let without = listener.client(provider, ROOT).await;
         assert_eq!(read(&client, ("bucket", "theirs"), Range::All).await.unwrap(), b"hello");
 
-        // In a slot, with others in a stripe, in a stripe of its own, and in parts.
+        // Cover objects that fit in a slot, share a stripe or have their own stripe, and then a multipart object.
         for length in [0, 1000, 70_000, 1 << 20] {
             let content = body(&client, &bytes[..length]).await;
             client.put_object("bucket", &length.to_string(), &content, &plain).await.unwrap();
@@ -115,7 +115,7 @@ async fn objects_and_parts_need_their_key_over_rdma_and_http() {
                 (body(&client, b"x").await, PutOptions { headers, ..PutOptions::default() });
             assert_eq!(code(client.put_object("bucket", "both", &content, &options).await), rejected);
         }
-        // What needs no key goes without.
+        // Operations that need no key are unaffected by it.
         client.create_bucket("another").await.unwrap();
         client.delete_object("bucket", "plain", &Precondition::None).await.unwrap();
     }
@@ -148,7 +148,7 @@ async fn customer_key_requires_encrypted_connection() {
     listener.stop().await;
 }
 
-/// Has the bucket deny everything to its objects on this condition.
+/// Sets a bucket policy that denies all object actions under `condition`.
 async fn deny(model: &Model, condition: Value) {
     let statement = json!({
         "Effect": "Deny", "Principal": "*", "Action": "s3:*", "Resource": "arn:aws:s3:::photos/*", "Condition": condition,

@@ -1,4 +1,4 @@
-//! S3 over RDMA where the network is not trusted: what somebody between a client and the gateway reads over TCP, and what he can do.
+//! Tests S3 over RDMA on an untrusted network: what an attacker between client and gateway can read or do over TCP.
 
 #[path = "../../../rdma/tests/rdma/recorder.rs"]
 mod recorder;
@@ -13,7 +13,7 @@ use tenfour_rdma::{
 use tenfour_types::WireEncryption::{self, Always, Auto, Never};
 use tenfour_types::native::PUBLIC_HANDSHAKE_KEY;
 
-/// A client that connects there.
+/// Returns a client configuration for the endpoint `at`.
 fn config(at: Endpoint, encryption: WireEncryption) -> ClientConfig {
     let mut config = ClientConfig::new(ALICE.0, ALICE.1);
     (config.endpoints, config.encryption) = (vec![at], encryption);
@@ -30,7 +30,7 @@ async fn data_and_keys_are_encrypted_on_the_wire() {
     for (encryption, is_readable) in [(Always, false), (Never, true)] {
         let recorder = Recorder::in_front_of(address).await;
         let client = Client::connect(config(Endpoint::Tcp(recorder.address), encryption)).await.unwrap();
-        // In a slot, and by a READ of the client's memory.
+        // Cover an inline PUT in a slot, and one that the gateway READs from the client's memory.
         for bytes in [2_000, text.len()] {
             store(&client, key, &text[..bytes]).await.unwrap();
             let into = client.buffer(bytes).await.unwrap();
@@ -53,14 +53,14 @@ async fn customer_key_forces_encryption_on_loopback() {
     let client =
         Client::connect(ClientConfig { customer_key, ..config(Endpoint::Tcp(recorder.address), Auto) });
     let client = client.await.unwrap();
-    // In a slot, and in a message.
+    // The key is sent once in a slot and once in a message.
     store(&client, "k", b"hello").await.unwrap();
     client.head_object("photos", "k", &GetOptions::default()).await.unwrap();
     assert_eq!(recorder.count_leaked_chunks(&key), 0);
     listener.stop().await;
 }
 
-/// Where the gateway reaches into the client's memory, bytes are encrypted before they are written there. In the virtual machine over its device too.
+/// Data is encrypted before the gateway writes it into the client's memory. Also runs over verbs if a device is present.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_sided_writes_arrive_decrypted() {
     let listener = RdmaFront::open(model().await, |_| {}).await;
@@ -68,7 +68,7 @@ async fn one_sided_writes_arrive_decrypted() {
     let device = listener.verbs.as_ref().map(|_| Provider::Verbs);
     for provider in [Provider::Shm].into_iter().chain(device) {
         let client = Client::connect(config(listener.endpoint(provider), Always)).await.unwrap();
-        // In slots, and chunk by chunk.
+        // Cover inline and chunked transfers.
         for length in [0, 1, 10_000, 70_000, bytes.len()] {
             let key = format!("{provider}-{length}");
             store(&client, &key, &bytes[..length]).await.unwrap();
@@ -76,7 +76,7 @@ async fn one_sided_writes_arrive_decrypted() {
             let (buffer, result) = client.get_object("photos", &key, into, &GetOptions::default()).await;
             assert!(buffer.unwrap()[..result.unwrap().bytes] == bytes[..length], "{key}");
         }
-        // Who knows nothing of it reads the same.
+        // A client without encryption reads the same data.
         let plain = Client::connect(config(listener.endpoint(provider), Never)).await.unwrap();
         let into = plain.buffer(70_000).await.unwrap();
         let key = format!("{provider}-70000");
@@ -88,7 +88,7 @@ async fn one_sided_writes_arrive_decrypted() {
     listener.stop().await;
 }
 
-/// Clients that know nothing of encryption are served as ever, unless the operator refuses that; and one that insists is not talked down.
+/// Clients without encryption are served unless the operator forbids it, and a client that requires encryption cannot be downgraded.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn either_side_can_require_encryption() {
     let listener = RdmaFront::open(model().await, |config| config.encryption = Always).await;
@@ -109,7 +109,7 @@ async fn either_side_can_require_encryption() {
     listener.stop().await;
 }
 
-/// Everybody has the key by which connections to a gateway are made, so that anybody can encrypt to both sides and pass on what they say.
+/// Starts a man-in-the-middle proxy. The handshake key for gateway connections is public, so anyone can encrypt to both sides and relay their messages.
 async fn reencrypting_proxy(frontend: Endpoint, encryption: WireEncryption) -> Endpoint {
     let key = ClusterKey::from_bytes(PUBLIC_HANDSHAKE_KEY);
     let mut config = DomainConfig::new(Provider::Tcp, "in-between", key, 4 << 20);
@@ -145,7 +145,7 @@ async fn login_detects_man_in_the_middle() {
     let at = reencrypting_proxy(listener.endpoint(Provider::Tcp), Always).await;
     let rejected = Client::connect(config(at, Auto)).await.err().unwrap();
     assert!(matches!(&rejected, Error::Refused(rejection) if rejection.code == "AccessDenied"), "{rejected}");
-    // In plain text the same one is not noticed: what he passes on is signed, and he reads it.
+    // Without encryption the proxy goes undetected: it can read the messages, although they are signed.
     let at = reencrypting_proxy(listener.endpoint(Provider::Tcp), Never).await;
     drop(Client::connect(config(at.clone(), Auto)).await.unwrap());
     let rejected = Client::connect(config(at, Always)).await.err().unwrap();

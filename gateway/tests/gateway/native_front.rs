@@ -1,4 +1,4 @@
-//! S3 over RDMA over the reference model: logins, frames and memory, by clients that speak the protocol by hand and wrongly.
+//! Tests logins, framing and memory safety of S3 over RDMA against the reference model, with raw clients that violate the protocol.
 
 use crate::support::model::{IMPATIENT_SUFFIX, Model};
 use crate::support::rdma_front::{
@@ -23,7 +23,7 @@ use tokio::time::timeout;
 pub const ALICE: (&str, &str) = ("ALICE", "alice-secret-key");
 const BOB: (&str, &str) = ("BOB", "bob-secret-key");
 pub const PROVIDERS: [Provider; 2] = [Provider::Shm, Provider::Tcp];
-/// Set for the process that is to be killed: where the door is.
+/// Environment variable that gives the victim process the gateway's endpoint.
 const VICTIM: &str = "TENFOUR_NATIVE_VICTIM";
 
 pub async fn model() -> Model {
@@ -50,7 +50,7 @@ fn head() -> Operation {
     Operation::Head(Read::default())
 }
 
-/// Head, message and bytes as they lie in a slot.
+/// Builds the contents of a slot: frame header, message and body.
 fn in_slot(raw: &mut RawClient, id: u32, request: Request, bytes: &[u8]) -> Vec<u8> {
     let message = ToGateway::Request { id, request };
     let mut slot = raw.frame(&message);
@@ -86,7 +86,7 @@ async fn login_needs_secret_and_failures_are_indistinguishable() {
             let response = send_login(&connection, &login(&secrets, ALICE.0, date)).await;
             assert!(matches!(response, Some(LoginResponse::Rejected(_))), "{date}");
         }
-        // A login that was recorded is worth nothing on another connection, nor is one for another carrier.
+        // A recorded login cannot be replayed on another connection or transport.
         let date = today();
         let (first, client_greeting, server_greeting) =
             connect_unauthenticated(&domain, &listener.endpoint(provider)).await;
@@ -104,7 +104,7 @@ async fn login_needs_secret_and_failures_are_indistinguishable() {
     listener.stop().await;
 }
 
-/// The time to refuse an unknown user and a wrong proof: medians of many, which may differ by noise and not by a kind of work.
+/// Compares the median times to reject an unknown user and a wrong proof, which should differ only by noise.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_unknown_user_costs_the_same_time_as_a_wrong_proof() {
     let listener = RdmaFront::open(model().await, |_| {}).await;
@@ -136,7 +136,7 @@ async fn silent_or_malformed_client_is_disconnected() {
     let listener = RdmaFront::open(model().await, |config| config.unauthenticated_max = 4).await;
     for provider in PROVIDERS {
         let domain = rdma_front::domain(provider);
-        // Nonsense instead of a login.
+        // Garbage instead of a login.
         let (connection, ..) = connect_unauthenticated(&domain, &listener.endpoint(provider)).await;
         let _ = connection.send(vec![7; 5000].into()).await;
         timeout(Duration::from_secs(5), connection.closed()).await.unwrap();
@@ -147,7 +147,7 @@ async fn silent_or_malformed_client_is_disconnected() {
         timeout(Duration::from_secs(5), connection.closed()).await.unwrap();
     }
     listener.wait_until_empty().await;
-    // Silence: so many may be silent at once. For those who come, whoever has been silent for longest is hung up on.
+    // The number of unauthenticated connections is limited; new ones evict the longest-silent one.
     let domain = rdma_front::domain(Provider::Tcp);
     let mut silent = Vec::new();
     for _ in 0..8 {
@@ -168,7 +168,7 @@ async fn out_of_sequence_frame_ends_session() {
     let listener = RdmaFront::open(model().await, |_| {}).await;
     for provider in PROVIDERS {
         let at = listener.endpoint(provider);
-        // Tampered with: one bit, anywhere.
+        // Tampered: one flipped bit, at various positions.
         for flipped in [0, 5, 9, 20, HEADER_BYTES, HEADER_BYTES + 3] {
             let mut raw = RawClient::log_in(&at, ALICE).await.unwrap();
             let mut frame = raw.frame(&ToGateway::Request { id: 1, request: request("k", head()) });
@@ -186,7 +186,7 @@ async fn out_of_sequence_frame_ends_session() {
         let _first = raw.frame(&ToGateway::Request { id: 1, request: request("k", head()) });
         let second = raw.frame(&ToGateway::Request { id: 2, request: request("k", head()) });
         raw.assert_disconnected_by(second).await;
-        // Reflected: what the gateway sent.
+        // Reflected: a frame that the gateway sent.
         let mut raw = RawClient::log_in(&at, ALICE).await.unwrap();
         let mut mirrored = RawClient::log_in(&at, ALICE).await.unwrap();
         mirrored.send_request(1, request("k", head())).await;
@@ -194,11 +194,11 @@ async fn out_of_sequence_frame_ends_session() {
             panic!()
         };
         mirrored.assert_disconnected_by(reply).await;
-        // Of another session of the same user.
+        // A frame from another session of the same user.
         let mut other = RawClient::log_in(&at, ALICE).await.unwrap();
         let frame = other.frame(&ToGateway::Request { id: 1, request: request("k", head()) });
         raw.assert_disconnected_by(frame).await;
-        // A message with something behind it, and one that is none.
+        // A message with trailing bytes, and an undecodable one.
         let mut raw = RawClient::log_in(&at, ALICE).await.unwrap();
         let mut frame = raw.frame(&ToGateway::Request { id: 1, request: request("k", head()) });
         frame.push(0);
@@ -218,7 +218,7 @@ async fn limits_are_enforced_and_rejected_puts_store_nothing() {
         RdmaFront::open(model.clone(), |config| config.idle_timeout = Duration::from_millis(300)).await;
     for provider in PROVIDERS {
         let at = listener.endpoint(provider);
-        // More requests than are allowed: pushes that nobody writes to keep them unanswered.
+        // Too many concurrent requests: pushes that are never written stay outstanding.
         let mut raw = RawClient::log_in(&at, ALICE).await.unwrap();
         for id in 0..=REQUESTS_MAX as u32 {
             let frame = raw
@@ -228,7 +228,7 @@ async fn limits_are_enforced_and_rejected_puts_store_nothing() {
             }
         }
         raw.assert_disconnected().await;
-        // The id of a request that runs.
+        // A duplicate id of a request in progress.
         let mut raw = RawClient::log_in(&at, ALICE).await.unwrap();
         for _ in 0..2 {
             let frame = raw.frame(&ToGateway::Request {
@@ -238,7 +238,7 @@ async fn limits_are_enforced_and_rejected_puts_store_nothing() {
             let _ = raw.connection.send(frame.into()).await;
         }
         raw.assert_disconnected().await;
-        // A slot twice: its grant ended with the first.
+        // A second write to a slot, whose grant ended with the first.
         let mut raw = RawClient::log_in(&at, ALICE).await.unwrap();
         let slot = raw.welcome.slots[0];
         let bytes = in_slot(&mut raw, 1, request("slot", put(b"hello", 5, TransferMode::Inline)), b"hello");
@@ -256,7 +256,7 @@ async fn limits_are_enforced_and_rejected_puts_store_nothing() {
             "the old grant should be revoked"
         );
         raw.assert_disconnected().await;
-        // An immediate for a slot that is not there, and a slot whose bytes are cut off.
+        // An immediate value that names a nonexistent slot, and then a truncated slot.
         let raw = RawClient::log_in(&at, ALICE).await.unwrap();
         let zeros = raw.frozen(&[0; 64]).await;
         let _ = raw.connection.write(zeros, raw.welcome.slots[1].remote, Some(99)).await;
@@ -271,7 +271,7 @@ async fn limits_are_enforced_and_rejected_puts_store_nothing() {
             matches!(&reply, Some(ToClient::Reply { result: Err(error), .. }) if error.code == "IncompleteBody"),
             "{reply:?}"
         );
-        // Bytes that are not those that the message says.
+        // A body that does not match the digest in the message.
         let next = match reply {
             Some(ToClient::Reply { slot: Some(next), .. }) => next,
             other => panic!("{other:?}"),
@@ -284,7 +284,7 @@ async fn limits_are_enforced_and_rejected_puts_store_nothing() {
             matches!(&reply, Some(ToClient::Reply { result: Err(error), .. }) if error.code == "XAmzContentSHA256Mismatch"),
             "{reply:?}"
         );
-        // A client that says it will write and does not.
+        // A push whose client never writes the data.
         raw.send_request(3, request("slow", put(b"x", 1, TransferMode::Push))).await;
         assert!(matches!(raw.receive().await, Some(ToClient::WriteHere { id: 3, chunk: 0, .. })));
         let started = Instant::now();
@@ -294,7 +294,7 @@ async fn limits_are_enforced_and_rejected_puts_store_nothing() {
             "{reply:?}"
         );
         assert!(started.elapsed() < Duration::from_secs(5));
-        // The connection lives on; what it may not is told.
+        // The connection stays open, and invalid requests get error replies.
         raw.send_request(4, Request { bucket: "BAD".into(), ..request("k", head()) }).await;
         assert!(
             matches!(raw.receive().await, Some(ToClient::Reply { id: 4, result: Err(error), .. }) if error.code == "InvalidBucketName")
@@ -319,7 +319,7 @@ async fn assert_isolation(providers: &[Provider]) {
         let (_, result) = bob.get_object("photos", "mine", into, &GetOptions::default()).await;
         assert_eq!(result.unwrap_err().code(), Some("AccessDenied"));
         assert_eq!(store(&bob, "his", b"x").await.unwrap_err().code(), Some("AccessDenied"));
-        // A slot's key is worth nothing on another connection, even of the same user.
+        // A slot's key is invalid on any other connection, even of the same user.
         let victim = RawClient::log_in(&listener.endpoint(provider), ALICE).await.unwrap();
         let slot = victim.welcome.slots[0].remote;
         for user in [ALICE, BOB] {
@@ -341,7 +341,7 @@ async fn users_cannot_access_each_others_objects_or_memory() {
     assert_isolation(&PROVIDERS).await;
 }
 
-/// Tries keys at random against memory that is granted: on connections that have logged in, since nothing is granted on others.
+/// Writes to granted memory with random keys. Logs in first, since nothing is granted before login.
 async fn random_keys(providers: &[Provider], attempts: usize) {
     let listener = RdmaFront::open(model().await, |config| config.connections_max = 400).await;
     for &provider in providers {
@@ -377,7 +377,7 @@ async fn random_keys_open_nothing() {
     random_keys(&PROVIDERS, 500).await;
 }
 
-/// A hundred thousand on each provider take minutes: `cargo test -p tenfour-gateway --test gateway -- --ignored hundred`.
+/// 100,000 attempts per provider take minutes: `cargo test -p tenfour-gateway --test native_front -- --ignored hundred`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "takes minutes"]
 async fn a_hundred_thousand_random_keys_open_nothing() {
@@ -386,7 +386,7 @@ async fn a_hundred_thousand_random_keys_open_nothing() {
 
 type Change = fn(&mut tenfour_metadata_client::api::Config);
 
-/// How long after this change Alice's sessions have been told to end.
+/// Applies `change`, and returns the time until Alice's sessions receive a closing notice.
 async fn time_to_termination(change: Change) -> Duration {
     let model = model().await;
     let listener = RdmaFront::open(model.clone(), |_| {}).await;
@@ -419,7 +419,7 @@ async fn revoked_user_is_disconnected_within_a_second() {
         |config| drop(config.users.remove("ALICE")),
     ];
     for change in changes {
-        // Other tests may take the processors just then: one undisturbed round shows it.
+        // Other tests may be using the CPUs, so one fast round is enough.
         let started = Instant::now();
         while time_to_termination(change).await >= Duration::from_secs(1) {
             assert!(started.elapsed() < Duration::from_secs(60), "no round finished within a second");
@@ -427,7 +427,7 @@ async fn revoked_user_is_disconnected_within_a_second() {
     }
 }
 
-/// What an earlier client left in the memory that all share, a later one neither reads nor stores by writing less than it may.
+/// Asserts that a client cannot read or store an earlier client's data in shared memory by writing less than it declared.
 async fn assert_granted_memory_zeroed(providers: &[Provider]) {
     let listener = RdmaFront::open(model().await, |_| {}).await;
     for &provider in providers {
@@ -462,7 +462,7 @@ async fn assert_granted_memory_zeroed(providers: &[Provider]) {
             matches!(&reply, Some(ToClient::Reply { result: Ok(Response::Stored { .. }), .. })),
             "{reply:?}"
         );
-        // A slot whose bytes are said to be there, and were never written: the WRITE that says so goes to the slot's end.
+        // A slot whose declared body was never written: the notifying WRITE targets the end of the slot.
         let slot = raw.welcome.slots[0].remote;
         let whole =
             in_slot(&mut raw, 2, request("in-slot", put(&[0; 1000], 1000, TransferMode::Inline)), &[0; 1000]);
@@ -494,7 +494,7 @@ async fn granted_memory_is_zeroed() {
     assert_granted_memory_zeroed(&PROVIDERS).await;
 }
 
-/// A way to a door on which only so much of what the client sends passes before it is opened.
+/// Starts a proxy that forwards only the first `bytes` bytes from the client until the returned sender is triggered.
 async fn gated_proxy(frontend: &Endpoint, bytes: u64) -> (Endpoint, oneshot::Sender<()>) {
     let Endpoint::Tcp(to) = *frontend else { panic!("{frontend}") };
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -535,7 +535,7 @@ async fn pull_rejection_waits_for_pending_reads() {
     listener.stop().await;
 }
 
-/// The process that is killed in the middle of a PUT; not a test of its own.
+/// Entry point of the child process that is killed mid-PUT; not a test by itself.
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn victim() {
     let Ok(at) = std::env::var(VICTIM) else { return };
@@ -581,7 +581,7 @@ async fn killed_client_leaks_nothing() {
     listener.stop().await;
 }
 
-/// So many connections on each, of which every hundredth is killed.
+/// Opens `connections` connections per provider and ends them in various ways, killing a client process after every hundred.
 async fn memory_is_at_its_baseline(providers: &[Provider], connections: usize) {
     let model = model().await;
     let listener = RdmaFront::open(model.clone(), |_| {}).await;
@@ -590,13 +590,13 @@ async fn memory_is_at_its_baseline(providers: &[Provider], connections: usize) {
         for round in 0..connections {
             let mut raw = RawClient::log_in(&listener.endpoint(provider), ALICE).await.unwrap();
             match round % 5 {
-                // In order.
+                // Clean close.
                 0 => raw.connection.close().await,
-                // With an object half way.
+                // In the middle of a PUT.
                 1 => raw.send_request(1, request("half", put(b"?", 4 << 20, TransferMode::Push))).await,
-                // With a request on its way.
+                // With a request in flight.
                 2 => raw.send_request(1, request("k", head())).await,
-                // After a whole object.
+                // After a complete PUT.
                 3 => {
                     let slot = raw.welcome.slots[0];
                     let bytes =
@@ -606,7 +606,7 @@ async fn memory_is_at_its_baseline(providers: &[Provider], connections: usize) {
                     raw.connection.write(source, slot.remote, Some(0)).await.unwrap();
                     assert!(matches!(raw.receive().await, Some(ToClient::Reply { result: Ok(_), .. })));
                 }
-                // Without a word.
+                // Dropped without sending anything.
                 _ => {}
             }
             if round % 100 == 99 {
@@ -616,7 +616,7 @@ async fn memory_is_at_its_baseline(providers: &[Provider], connections: usize) {
     }
     listener.wait_until_empty().await;
     println!("memory is at its baseline after {connections} connections on each of {providers:?}");
-    // And it serves as before.
+    // The gateway still serves requests.
     let client = listener.client(providers[0], ALICE).await;
     store(&client, "after", &[1; 100_000]).await.unwrap();
     let options = PutOptions { mode: PutMode::Push, ..PutOptions::default() };
@@ -632,7 +632,7 @@ async fn memory_is_at_its_baseline_after_a_thousand_connections() {
     memory_is_at_its_baseline(&PROVIDERS, 500).await;
 }
 
-/// In a virtual machine that has a device: `tools/with-rxe -- target/release/deps/native_front-… --ignored verbs::`.
+/// Run in a virtual machine with an RDMA device: `tools/with-rxe -- target/release/deps/native_front-… --ignored verbs::`.
 #[cfg(feature = "verbs")]
 mod verbs {
     use super::*;

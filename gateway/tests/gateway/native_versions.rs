@@ -1,4 +1,4 @@
-//! Versions of objects by the SDK, over RDMA and HTTP, as a real gateway keeps them.
+//! Tests object versioning with the SDK, over RDMA and HTTP, against a real gateway.
 
 use crate::native_cluster::{ClusterFixture, body};
 use crate::support::client::Call;
@@ -22,7 +22,7 @@ fn code<T: std::fmt::Debug>(result: Result<T, Error>) -> String {
     result.unwrap_err().code().unwrap_or_default().to_owned()
 }
 
-/// Keys, ids, and whether they are the latest and markers, in pages of this length.
+/// Lists all versions in pages of `limit`, as (key, version id, is latest, is delete marker).
 async fn listed(client: &Client, prefix: &str, limit: u64) -> Vec<(String, String, bool, bool)> {
     let mut options = ListOptions { prefix: prefix.to_owned(), most: limit, ..ListOptions::default() };
     let mut all = Vec::new();
@@ -73,7 +73,7 @@ async fn versions_are_kept(client: &Client, prefix: &str) {
     client.delete_version(BUCKET, key, Some(&ids[1]), &Precondition::None).await.unwrap();
     assert_eq!(read(client, key, &ids[0]).await.unwrap(), b"one");
     assert_eq!(code(read(client, key, &ids[1]).await), "NoSuchVersion");
-    // What knows no versions goes on as ever.
+    // The version-unaware calls still work.
     client.put_object(BUCKET, key, &body(client, b"three").await, &PutOptions::default()).await.unwrap();
     client.delete_object(BUCKET, key, &Precondition::None).await.unwrap();
     assert_eq!(listed(client, &format!("{prefix}/"), 1000).await.len(), 3);

@@ -1,4 +1,4 @@
-//! Large bucket settings over a real cluster.
+//! Tests of large bucket settings against a real cluster.
 
 use crate::support::client::{Call, TestResponse};
 use crate::support::front::serve;
@@ -10,7 +10,7 @@ use tenfour_metadata_client::api::{ClusterCommand, User};
 const ROOT: (&str, &str) = ("root", "secret");
 const TEAM: (&str, &str) = ("team", "team-secret");
 
-/// Puts 1,000 rules whose prefixes have about `prefix_bytes`.
+/// Puts 1,000 lifecycle rules, each with a prefix of about `prefix_bytes` bytes.
 async fn put_rules(address: SocketAddr, bucket: &str, prefix_bytes: usize) -> TestResponse {
     let rule = |number: u32| {
         format!(
@@ -35,7 +35,7 @@ async fn thousands_of_lifecycle_rules_fit_and_root_can_still_deny_their_owner() 
     let ((address, serving), (other_address, other_serving)) = (serve(&gateway).await, serve(&other).await);
     let succeeds = |response: TestResponse| assert!(response.status.is_success(), "{}", response.text());
 
-    // Together more than the largest message.
+    // Together these exceed the maximum message size.
     for (number, prefix_bytes) in [55, 700, 700, 700, 700, 700].into_iter().enumerate() {
         succeeds(Call::new("PUT", &format!("/team-{number}"), TEAM).send(address).await);
         succeeds(put_rules(address, &format!("team-{number}"), prefix_bytes).await);

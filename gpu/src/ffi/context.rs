@@ -1,9 +1,8 @@
-//! A device's primary context, which all that a process does on the device shares, and kernels that are loaded into it.
+//! A device's primary context, shared by the whole process, and the kernels loaded into it.
 //!
-//! The PTX that is shipped serves every device from sm_80 on; a driver that does not know its version gets what the run-time
-//! compiler makes of the source, where there is one.
+//! The bundled PTX supports sm_80 and later. If the driver does not support its PTX version, the source is compiled at run time, provided that NVRTC is installed.
 //!
-//! Invariant: a context lives as long as anything that was made in it.
+//! Invariant: a context outlives everything that was created in it.
 
 use std::ffi::CString;
 use std::ptr;
@@ -22,28 +21,28 @@ pub(crate) struct Context {
     context: sys::CUcontext,
 }
 
-// SAFETY: handles of the driver, which may be used from every thread.
+// SAFETY: driver handles may be used from any thread.
 unsafe impl Send for Context {}
-// SAFETY: as above; the driver locks what it shares.
+// SAFETY: as above; the driver synchronises internally.
 unsafe impl Sync for Context {}
 
 impl Context {
-    /// That of this device. The driver is there.
+    /// Retains the primary context of a device. The driver must be present.
     pub(crate) fn open(ordinal: i32) -> Result<Arc<Self>, DeviceError> {
         result::init().in_call("cuInit")?;
         let device = result::device::get(ordinal).in_call("cuDeviceGet")?;
-        // SAFETY: the driver has just given the device.
+        // SAFETY: the driver has just returned the device.
         let context = unsafe { result::primary_ctx::retain(device) }.in_call("cuDevicePrimaryCtxRetain")?;
         Ok(Arc::new(Self { device, context }))
     }
 
-    /// Makes it that of the calling thread, which is one of ours.
+    /// Makes the context current on the calling thread, which must be one that this crate owns.
     pub(crate) fn make_current(&self) -> Result<(), DeviceError> {
-        // SAFETY: the context is retained as long as `self` is.
+        // SAFETY: the context is retained for the lifetime of `self`.
         unsafe { result::ctx::set_current(self.context) }.in_call("cuCtxSetCurrent")
     }
 
-    /// The same for a thread of somebody else, until the value is dropped.
+    /// Makes the context current until the guard is dropped. For threads that this crate does not own.
     pub(super) fn enter_scoped(&self) -> Result<ContextGuard, DeviceError> {
         let before = result::ctx::get_current().in_call("cuCtxGetCurrent")?;
         self.make_current()?;
@@ -51,11 +50,11 @@ impl Context {
     }
 
     pub(super) fn attribute(&self, attribute: sys::CUdevice_attribute) -> Result<i32, DeviceError> {
-        // SAFETY: the driver has given the device.
+        // SAFETY: the device handle came from the driver.
         unsafe { result::device::get_attribute(self.device, attribute) }.in_call("cuDeviceGetAttribute")
     }
 
-    /// Whether a pointer's context is this one; memory of a pool has none.
+    /// Whether a pointer's context is compatible with this one. Pool memory has no context.
     pub(super) fn matches(&self, context: sys::CUcontext) -> bool {
         context.is_null() || context == self.context
     }
@@ -68,36 +67,36 @@ impl Drop for Context {
     }
 }
 
-/// Gives a thread the context back that it had.
+/// Restores the thread's previous context on drop.
 pub(super) struct ContextGuard(sys::CUcontext);
 
 impl Drop for ContextGuard {
     fn drop(&mut self) {
-        // SAFETY: the thread's own context, or none.
+        // SAFETY: this is the thread's previous context, or null.
         let _ = unsafe { result::ctx::set_current(self.0) };
     }
 }
 
-/// What kernels are written in, and what `tools/cuda-kernels` made of it.
+/// CUDA source, and the PTX that `tools/cuda-kernels` compiled from it.
 pub(super) struct KernelSource {
     pub(super) text: &'static str,
     pub(super) ptx: &'static str,
 }
 
-/// Kernels in a context.
+/// Kernels loaded into a context.
 #[derive(Debug)]
 pub(super) struct LoadedModule {
     pub(super) context: Arc<Context>,
     module: sys::CUmodule,
 }
 
-// SAFETY: a handle of the driver, which may be used from every thread.
+// SAFETY: driver handles may be used from any thread.
 unsafe impl Send for LoadedModule {}
-// SAFETY: as above; the driver locks what it shares.
+// SAFETY: as above; the driver synchronises internally.
 unsafe impl Sync for LoadedModule {}
 
 impl LoadedModule {
-    /// Into the context of the calling thread, which is this one.
+    /// Loads the kernels. `context` must be current on the calling thread.
     pub(super) fn new(context: &Arc<Context>, source: &KernelSource) -> Result<Self, DeviceError> {
         Ok(Self { module: load(context.device, source)?, context: context.clone() })
     }
@@ -110,9 +109,9 @@ impl LoadedModule {
 
 impl Drop for LoadedModule {
     fn drop(&mut self) {
-        // What a driver says about the end of what was given up changes nothing any more.
+        // Driver errors during cleanup are ignored.
         let Ok(_entered) = self.context.enter_scoped() else { return };
-        // SAFETY: loaded in `new`, and whoever has the functions has this.
+        // SAFETY: loaded in `new`, and every holder of its functions also holds this module.
         let _ = unsafe { result::module::unload(self.module) };
     }
 }
@@ -124,7 +123,7 @@ fn c_string(text: &str) -> CString {
 fn load(device: sys::CUdevice, source: &KernelSource) -> Result<sys::CUmodule, DeviceError> {
     let image = |ptx: &str| {
         let image = c_string(ptx);
-        // SAFETY: PTX, ended by a zero, which the driver has compiled when the call returns.
+        // SAFETY: the PTX is NUL-terminated, and the driver has compiled it by the time the call returns.
         unsafe { result::module::load_data(image.as_ptr().cast()) }.in_call("cuModuleLoadData")
     };
     let err = match image(source.ptx) {

@@ -1,5 +1,4 @@
-//! [`Cuda`]: a CUDA device as a [`Device`]. A stream for each lane, so that while one batch is copied in, another is computed and a
-//! third copied out.
+//! [`Cuda`]: a CUDA device as a [`Device`]. Each lane has its own stream, so that copying in, computing and copying out overlap.
 
 use std::sync::Arc;
 
@@ -18,19 +17,19 @@ pub(crate) struct Cuda {
     registrations: Registrations,
 }
 
-/// A stripe's memory on both sides: ten sources, then the wanted shards.
+/// Host and device memory for a stripe: ten sources, followed by the output shards.
 #[derive(Debug)]
 pub(crate) struct CudaSlot {
     host: Pinned,
     device: u64,
     module: Arc<Module>,
-    /// How long the shards are in it now.
+    /// Shard size of the current job.
     shard_bytes: usize,
     rows: usize,
 }
 
 impl Cuda {
-    /// On that thread, which the device is then used from.
+    /// Must be called on the thread that will use the device.
     pub(crate) fn new(module: &Arc<Module>) -> Result<Self, DeviceError> {
         module.make_current()?;
         let lanes = (0..LANES).map(|_| Stream::new(module.context())).collect::<Result<_, _>>()?;
@@ -52,7 +51,7 @@ impl Slot for CudaSlot {
 impl Drop for CudaSlot {
     fn drop(&mut self) {
         let _ = self.module.make_current();
-        // SAFETY: allocated in `slot`; a slot is dropped when no batch has it.
+        // SAFETY: allocated in `slot`; a slot is dropped only when no batch holds it.
         let _ = unsafe { result::free_sync(self.device) };
     }
 }
@@ -82,14 +81,14 @@ impl Device for Cuda {
             copy_in(stream, job)?;
         }
         for (work, stripes) in group_by_work(jobs, |_, slot| slot.device) {
-            // SAFETY: every stripe lies in the device's memory of a slot that is this batch's.
+            // SAFETY: every stripe is in the device memory of a slot that this batch owns.
             unsafe { stream.launch(&self.module, &work, &stripes)? };
         }
         for job in jobs.iter_mut() {
             let CudaSlot { host, device, shard_bytes, rows, .. } = &mut job.slot;
             let start = DATA_SHARDS * *shard_bytes;
             let to = &mut host[start..start + *rows * *shard_bytes];
-            // SAFETY: `to` is the slot's, which stays with the batch until the stream is past this, or for ever.
+            // SAFETY: `to` belongs to the slot, which the batch holds until the copy has completed, or forever.
             unsafe { stream.copy_out(to.as_mut_ptr(), *device + start as u64, to.len())? };
         }
         stream.record_event()
@@ -100,7 +99,7 @@ impl Device for Cuda {
     }
 }
 
-/// Copies neighbours in the slot as one piece, what is in registered memory shard by shard.
+/// Copies a job's sources to the device: adjacent staged shards in one transfer, registered ones individually.
 fn copy_in(stream: &Stream, job: &mut Job<CudaSlot>) -> Result<(), DeviceError> {
     let Job { work, shard_bytes, inputs, slot } = job;
     (slot.shard_bytes, slot.rows) = (*shard_bytes, work.requested().len());
@@ -114,8 +113,7 @@ fn copy_in(stream: &Stream, job: &mut Job<CudaSlot>) -> Result<(), DeviceError> 
                 (slot.host[index * *shard_bytes..].as_ptr(), staged.count())
             }
         };
-        // SAFETY: `from` is so long: in the slot by its size, in registered memory since a whole shard is registered; either is pinned,
-        // so the driver can read it even when its owner no longer waits.
+        // SAFETY: `from` is valid for this length, by the slot's size or because a whole shard is registered. Both are pinned, so the driver can read them even if their owner has stopped waiting.
         unsafe { stream.copy_in(to, from, shard_count * *shard_bytes)? };
         index += shard_count;
     }

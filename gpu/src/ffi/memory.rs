@@ -1,6 +1,6 @@
-//! Memory that the driver knows: pinned, registered, and the device's own.
+//! Memory known to the driver: pinned, registered and device memory.
 //!
-//! Invariant: each is freed once, after everything that uses it; what a hanging device may still use is forgotten instead.
+//! Invariant: each allocation is freed once, after all its users. Memory that a hung device may still use is leaked instead.
 
 use std::any::Any;
 use std::fmt;
@@ -28,22 +28,22 @@ pub(crate) struct Pinned {
     bytes: usize,
 }
 
-// SAFETY: plain memory; who may touch it is decided by who owns the value.
+// SAFETY: plain memory, to which access is governed by ownership of the value.
 unsafe impl Send for Pinned {}
-// SAFETY: shared, it can only be read.
+// SAFETY: a shared reference allows only reads.
 unsafe impl Sync for Pinned {}
 
 impl Pinned {
-    /// Zeros.
+    /// Allocates zeroed memory.
     pub(crate) fn new(context: &Arc<Context>, bytes: usize) -> Result<Self, DeviceError> {
         let _entered = context.enter_scoped()?;
-        // SAFETY: a context is current; the flag says that all contexts know the memory.
+        // SAFETY: a context is current; the flag makes the memory usable from all contexts.
         let start =
             unsafe { result::malloc_host(bytes, sys::CU_MEMHOSTALLOC_PORTABLE) }.in_call("cuMemHostAlloc")?;
         let allocation_error =
             DeviceError::Driver { call: "cuMemHostAlloc", reason: "out of memory".to_owned() };
         let start = NonNull::new(start.cast::<u8>()).ok_or(allocation_error)?;
-        // SAFETY: so many bytes are there, and nobody else's.
+        // SAFETY: the allocation is `bytes` long, and exclusively ours.
         unsafe { start.write_bytes(0, bytes) };
         Ok(Self { context: context.clone(), start, bytes })
     }
@@ -53,14 +53,14 @@ impl Deref for Pinned {
     type Target = [u8];
 
     fn deref(&self) -> &[u8] {
-        // SAFETY: so many bytes, initialised, as long as `self`; a device writes to them only while it owns the value.
+        // SAFETY: `bytes` initialised bytes live as long as `self`; a device writes to them only while it owns the value.
         unsafe { slice::from_raw_parts(self.start.as_ptr(), self.bytes) }
     }
 }
 
 impl DerefMut for Pinned {
     fn deref_mut(&mut self) -> &mut [u8] {
-        // SAFETY: as above, and `self` is borrowed by nobody else.
+        // SAFETY: as above, and `self` is borrowed exclusively.
         unsafe { slice::from_raw_parts_mut(self.start.as_ptr(), self.bytes) }
     }
 }
@@ -79,7 +79,7 @@ impl fmt::Debug for Pinned {
     }
 }
 
-/// Host memory that stays registered, and its owner.
+/// A host memory registration, and the owner that keeps the memory mapped.
 struct Registered {
     module: Arc<Module>,
     start: usize,
@@ -94,9 +94,7 @@ impl Drop for Registered {
     }
 }
 
-/// Pins a range of this process's memory, so that the device reads it where it is, for as long as `list` lists it. `owner` keeps it
-/// mapped. A range that is not mapped is refused by the driver, and one that is unmapped too early is pinned all the same: the
-/// device would read pages that nobody else has any more, and what it makes of them is found wrong.
+/// Pins a range of this process's memory for as long as it is in `list`, so that the device can read it without a staging copy. `owner` must keep it mapped. The driver rejects an unmapped range. A range that is unmapped too early stays pinned, so the device would read stale pages, and its output would fail verification.
 pub(crate) fn register(
     module: &Arc<Module>,
     list: &Registrations,
@@ -105,7 +103,7 @@ pub(crate) fn register(
     bytes: usize,
 ) -> Result<(), DeviceError> {
     module.make_current()?;
-    // SAFETY: the call pins pages of the process or fails; nothing is read or written.
+    // SAFETY: the call either pins pages of this process or fails; it reads and writes nothing.
     unsafe { sys::cuMemHostRegister_v2(start as *mut _, bytes, sys::CU_MEMHOSTREGISTER_PORTABLE) }
         .result()
         .in_call("cuMemHostRegister")?;
@@ -113,7 +111,7 @@ pub(crate) fn register(
     Ok(())
 }
 
-/// Memory of the device, with stripes in it: 14 shards of a stripe one after the other, data first, and stripe after stripe.
+/// Device memory that holds consecutive stripes, each as 14 consecutive shards with the data first.
 #[derive(Debug)]
 pub struct DeviceMemory {
     stream: Stream,
@@ -124,7 +122,7 @@ pub struct DeviceMemory {
 }
 
 impl DeviceMemory {
-    /// Fresh memory.
+    /// Allocates device memory.
     pub(crate) fn new(module: &Arc<Module>, bytes: usize) -> Result<Self, DeviceError> {
         module.make_current()?;
         let stream = Stream::new(module.context())?;
@@ -133,11 +131,10 @@ impl DeviceMemory {
         Ok(Self { stream, module: module.clone(), start, bytes, is_owned: true })
     }
 
-    /// Memory of the device that somebody else has allocated, such as what a network card writes to.
+    /// Wraps device memory that was allocated elsewhere, such as a network card's receive buffer.
     ///
     /// # Safety
-    /// `bytes` at `start`, a multiple of 16, are of the device's memory, as long as the value, and nobody else uses them while a
-    /// method runs.
+    /// `start` must be a multiple of 16, and point to `bytes` bytes of device memory that outlive the returned value. Nothing else may use them while a method runs.
     pub unsafe fn adopt(module: &Arc<Module>, start: u64, bytes: usize) -> Result<Self, DeviceError> {
         catch_driver_panic(|| {
             module.make_current()?;
@@ -151,32 +148,31 @@ impl DeviceMemory {
         })
     }
 
-    /// Where it begins.
+    /// Returns the device address of the first byte.
     #[must_use]
     pub fn address(&self) -> u64 {
         self.start
     }
 
-    /// How much it is, bytes.
+    /// Returns the size in bytes.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Fills the beginning from host memory.
+    /// Copies `from` to the start of the memory.
     pub fn write(&mut self, from: &[u8]) -> Result<(), DeviceError> {
         self.check_capacity(from.len())?;
-        // SAFETY: both are alive and `from.len()` long until `finish` returns, which without an error it only does when all is done;
-        // the memory of others is read only, and a read that comes late harms nobody.
+        // SAFETY: both ranges are valid for `from.len()` until `finish` returns, which succeeds only after the copy has completed. After a failure, the driver can only read the caller's memory, which is harmless.
         unsafe { self.stream.copy_in(self.start, from.as_ptr(), from.len())? };
         self.finish()
     }
 
-    /// The beginning, in host memory.
+    /// Copies the first `bytes` bytes to the host.
     pub fn read(&mut self, bytes: usize) -> Result<Vec<u8>, DeviceError> {
         self.check_capacity(bytes)?;
         let mut to = Pinned::new(self.module.context(), bytes)?;
-        // SAFETY: both are alive and so long; where `finish` fails, the target is never freed.
+        // SAFETY: both ranges are valid for `bytes`; if `finish` fails, the destination is leaked.
         unsafe { self.stream.copy_out(to.as_mut_ptr(), self.start, bytes)? };
         match self.finish() {
             Ok(()) => Ok(to.to_vec()),
@@ -187,13 +183,13 @@ impl DeviceMemory {
         }
     }
 
-    /// Fills the parity of the first so many stripes. All waiting is on the calling thread, and bounded.
+    /// Computes the parity of the first `stripes` stripes. Blocks the calling thread, with a timeout.
     pub fn encode(&mut self, stripes: usize, shard_bytes: usize) -> Result<(), DeviceError> {
         self.launch(stripes, shard_bytes, &Work::encode())?;
         self.finish()
     }
 
-    /// Fills one to four lost shards of the first so many stripes, from those that are `present`; false for any other number.
+    /// Reconstructs the `requested` shards of the first `stripes` stripes from those that are `present`. Returns `false` unless one to four missing shards are requested, and at least ten are present.
     pub fn rebuild(
         &mut self,
         stripes: usize,
@@ -213,7 +209,7 @@ impl DeviceMemory {
         Ok(true)
     }
 
-    /// Begins the work on the stripes.
+    /// Launches `work` on the first `stripes` stripes.
     pub(crate) fn launch(
         &mut self,
         stripes: usize,
@@ -232,21 +228,21 @@ impl DeviceMemory {
         let stripes: Vec<Stripe> = (0..stripes as u64)
             .map(|number| Stripe::in_order(self.start + number * stripe_bytes, shard_bytes))
             .collect();
-        // SAFETY: the stripes lie in this memory, which is borrowed until `finish`.
+        // SAFETY: the stripes are within this memory, which is borrowed until `finish`.
         unsafe { self.stream.launch(&self.module, work, &stripes) }
     }
 
-    /// Copies the first half to the second: what the memory can do at best.
+    /// Launches a copy of the first `bytes` bytes to the range after them, to measure peak memory bandwidth.
     pub(crate) fn launch_copy(&mut self, bytes: usize) -> Result<(), DeviceError> {
         self.check_capacity(bytes.saturating_mul(2))?;
-        // SAFETY: both halves lie in this memory.
+        // SAFETY: both ranges are within this memory.
         unsafe { self.stream.copy_within(self.start + bytes as u64, self.start, bytes) }
     }
 
-    /// Waits for what was begun.
+    /// Waits for all launched work.
     pub(crate) fn finish(&mut self) -> Result<(), DeviceError> {
         let finished = self.stream.finish(BATCH_TIMEOUT.scaled());
-        // To free what a device may still use would wait for it.
+        // Leak the memory after a failure: freeing it would block while the device may still use it.
         self.is_owned &= finished.is_ok();
         finished
     }
@@ -267,7 +263,7 @@ impl Drop for DeviceMemory {
     fn drop(&mut self) {
         if self.is_owned {
             let _ = self.module.make_current();
-            // SAFETY: allocated in `new`; the driver waits for what still uses it.
+            // SAFETY: allocated in `new`; the driver waits for any work that still uses it.
             let _ = unsafe { result::free_sync(self.start) };
         }
     }

@@ -1,8 +1,8 @@
-//! The calls into CUDA's driver, each behind a safe function, and the loading of the kernels where there is none.
+//! Safe wrappers for the CUDA driver, and a host build of the kernels for tests without one.
 //!
-//! `unsafe` is allowed here because the driver is a C library, loaded at run time, that takes addresses of both memories.
+//! `unsafe` is allowed here because the driver is a C library, loaded at run time, that takes host and device addresses.
 //!
-//! Invariant: memory that the driver was given is freed only after it has let go of it, or never.
+//! Invariant: memory passed to the driver is freed only after the driver has finished with it, or never.
 #![allow(unsafe_code)]
 
 mod context;
@@ -26,7 +26,7 @@ use cudarc::driver::result::DriverError;
 
 use crate::device::DeviceError;
 
-/// The name of the call, for the error.
+/// Attaches the name of a driver call to its error.
 trait DriverResultExt<T> {
     fn in_call(self, call: &'static str) -> Result<T, DeviceError>;
 }

@@ -1,4 +1,4 @@
-//! The kernels of the code on a device, and streams that copy and launch.
+//! The erasure coding kernels on a device, and streams for copies and launches.
 
 use std::ffi::c_void;
 use std::ptr;
@@ -15,7 +15,7 @@ use crate::work::{Kernel, Launch, Stripe, THREADS, Work, launches};
 const CODE: KernelSource =
     KernelSource { text: include_str!("../kernel/code.cu"), ptx: include_str!("../kernel/code.ptx") };
 
-/// The kernels on one device, in its primary context.
+/// The erasure coding kernels, loaded into a device's primary context.
 #[derive(Debug)]
 pub struct Module {
     loaded: LoadedModule,
@@ -23,13 +23,13 @@ pub struct Module {
     name: String,
 }
 
-// SAFETY: handles of the driver, which may be used from every thread.
+// SAFETY: driver handles may be used from any thread.
 unsafe impl Send for Module {}
-// SAFETY: as above; the driver locks what it shares.
+// SAFETY: as above; the driver synchronises internally.
 unsafe impl Sync for Module {}
 
 impl Module {
-    /// On that device. The driver is there.
+    /// Loads the kernels on a device. The driver must be present.
     pub(crate) fn open(ordinal: i32) -> Result<Arc<Self>, DeviceError> {
         let context = Context::open(ordinal)?;
         let name = result::device::get_name(context.device).in_call("cuDeviceGetName")?;
@@ -47,18 +47,18 @@ impl Module {
         &self.name
     }
 
-    /// Where its kernels are.
+    /// Returns the context that the kernels are loaded in.
     pub(crate) fn context(&self) -> &Arc<Context> {
         &self.loaded.context
     }
 
-    /// Makes the context that of the calling thread.
+    /// Makes the context current on the calling thread.
     pub(crate) fn make_current(&self) -> Result<(), DeviceError> {
         self.context().make_current()
     }
 }
 
-/// A stream, and the event at its end.
+/// A CUDA stream, with an event that marks the end of its work.
 #[derive(Debug)]
 pub(crate) struct Stream {
     context: Arc<Context>,
@@ -66,11 +66,11 @@ pub(crate) struct Stream {
     end: sys::CUevent,
 }
 
-// SAFETY: handles of the driver, which may be used from every thread.
+// SAFETY: driver handles may be used from any thread.
 unsafe impl Send for Stream {}
 
 impl Stream {
-    /// In the context of the calling thread, which is this one.
+    /// Creates a stream. `context` must be current on the calling thread.
     pub(crate) fn new(context: &Arc<Context>) -> Result<Self, DeviceError> {
         let stream =
             result::stream::create(result::stream::StreamKind::NonBlocking).in_call("cuStreamCreate")?;
@@ -81,35 +81,34 @@ impl Stream {
     }
 
     /// # Safety
-    /// `bytes` at `from` are host memory of this process that the driver may read until the stream is past this, and `bytes` at
-    /// `to` are of the device's memory, and nobody else uses them meanwhile.
+    /// `from` must point to `bytes` bytes of host memory that stay readable until the copy completes. `to` must point to `bytes` bytes of device memory that nothing else uses meanwhile.
     pub(crate) unsafe fn copy_in(&self, to: u64, from: *const u8, bytes: usize) -> Result<(), DeviceError> {
-        // SAFETY: as the caller promises.
+        // SAFETY: guaranteed by the caller.
         unsafe { sys::cuMemcpyHtoDAsync_v2(to, from.cast(), bytes, self.stream) }
             .result()
             .in_call("cuMemcpyHtoDAsync")
     }
 
     /// # Safety
-    /// As [`Stream::copy_in`], the other way: the driver may write to `to` until the stream is past this.
+    /// As for [`Stream::copy_in`], in the other direction: the driver may write to `to` until the copy completes.
     pub(crate) unsafe fn copy_out(&self, to: *mut u8, from: u64, bytes: usize) -> Result<(), DeviceError> {
-        // SAFETY: as the caller promises.
+        // SAFETY: guaranteed by the caller.
         unsafe { sys::cuMemcpyDtoHAsync_v2(to.cast(), from, bytes, self.stream) }
             .result()
             .in_call("cuMemcpyDtoHAsync")
     }
 
     /// # Safety
-    /// Both ranges are of the device's memory, and do not overlap.
+    /// Both ranges must be device memory, and must not overlap.
     pub(crate) unsafe fn copy_within(&self, to: u64, from: u64, bytes: usize) -> Result<(), DeviceError> {
-        // SAFETY: as the caller promises.
+        // SAFETY: guaranteed by the caller.
         unsafe { result::memcpy_dtod_async(to, from, bytes, self.stream) }.in_call("cuMemcpyDtoDAsync")
     }
 
-    /// Launches equal work on stripes, with the kernels of this stream's context.
+    /// Launches the same work on several stripes. `module` must belong to this stream's context.
     ///
     /// # Safety
-    /// Every stripe lies in the device's memory, in 14 places of its length, and nobody else uses them until the stream is past this.
+    /// All 14 shards of every stripe must be in device memory, and nothing else may use them until the work completes.
     pub(crate) unsafe fn launch(
         &self,
         module: &Module,
@@ -122,7 +121,7 @@ impl Stream {
             let batch = (&raw const *batch).cast_mut().cast::<c_void>();
             let mut arguments = [batch, plan.as_ptr().cast_mut().cast::<c_void>()];
             let parameters = if plan.is_empty() { &mut arguments[..1] } else { &mut arguments[..] };
-            // SAFETY: the parameters are those of the kernel; the rest is the caller's promise.
+            // SAFETY: the parameters match the kernel; the caller guarantees the rest.
             unsafe { self.run(function, (blocks, stripes), parameters)? };
         }
         Ok(())
@@ -131,8 +130,7 @@ impl Stream {
     /// Launches a kernel on a grid of blocks.
     ///
     /// # Safety
-    /// The function is of this stream's context and takes these parameters, which are read before the call returns. What they name is of the
-    /// device's memory, and nobody else uses it until the stream is past this.
+    /// `function` must belong to this stream's context and take these parameters, which are read before the call returns. They must point to device memory that nothing else uses until the kernel completes.
     pub(super) unsafe fn run(
         &self,
         function: sys::CUfunction,
@@ -140,18 +138,18 @@ impl Stream {
         parameters: &mut [*mut c_void],
     ) -> Result<(), DeviceError> {
         let (grid, block) = ((columns, rows, 1), (THREADS, 1, 1));
-        // SAFETY: as the caller promises.
+        // SAFETY: guaranteed by the caller.
         unsafe { result::launch_kernel(function, grid, block, 0, self.stream, parameters) }
             .in_call("cuLaunchKernel")
     }
 
-    /// Marks the end of what was begun.
+    /// Records the event after all work launched so far.
     pub(crate) fn record_event(&self) -> Result<(), DeviceError> {
-        // SAFETY: both are alive as long as `self`.
+        // SAFETY: the event and the stream live as long as `self`.
         unsafe { result::event::record(self.end, self.stream) }.in_call("cuEventRecord")
     }
 
-    /// Whether all that was begun before the mark is done.
+    /// Whether all work before the recorded event has completed.
     pub(crate) fn is_done(&self) -> Result<bool, DeviceError> {
         // SAFETY: the event is alive as long as `self`.
         match unsafe { result::event::query(self.end) } {
@@ -160,7 +158,7 @@ impl Stream {
         }
     }
 
-    /// Waits for it, so long at most.
+    /// Waits for all launched work, for at most `timeout`.
     pub(crate) fn finish(&self, timeout: std::time::Duration) -> Result<(), DeviceError> {
         self.record_event()?;
         let since = Instant::now();
@@ -177,7 +175,7 @@ impl Stream {
 impl Drop for Stream {
     fn drop(&mut self) {
         let Ok(_entered) = self.context.enter_scoped() else { return };
-        // SAFETY: made in `new`; the driver keeps a stream until what is in it is done.
+        // SAFETY: created in `new`; the driver keeps a stream until its work has completed.
         unsafe {
             if !self.end.is_null() {
                 let _ = result::event::destroy(self.end);

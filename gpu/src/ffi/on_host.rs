@@ -1,7 +1,6 @@
-//! The CUDA kernels without CUDA: `kernel/code.cu` compiled by the C++ compiler of this machine, as a [`Device`].
+//! A [`Device`] for tests that runs `kernel/code.cu` on the CPU, compiled by the local C++ compiler.
 //!
-//! For tests. The compiler runs when the first of them asks, so that no build needs one; without one they fail where `CI` is set,
-//! and say so elsewhere.
+//! The compiler runs on first use, so that builds do not need one. Without a compiler, the tests fail if `CI` is set, and are otherwise skipped with a message.
 
 use std::ffi::c_void;
 use std::path::Path;
@@ -21,13 +20,13 @@ type HostKernel = unsafe extern "C" fn(u32, u32, *const c_void, *const c_void);
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct HostKernels([HostKernel; Kernel::ALL.len()]);
 
-/// They, compiled once; `None` where there is no compiler to do it.
+/// Returns the kernels, compiling them on first use, or `None` without a compiler.
 pub(crate) fn compiled() -> Option<HostKernels> {
     static COMPILED: OnceLock<Option<HostKernels>> = OnceLock::new();
     *COMPILED.get_or_init(|| compile("src/kernel/on_host.cpp", "code.so").map(load))
 }
 
-/// A folder with the library that is made of a source of this crate, so called; `None` where there is no compiler to do it.
+/// Compiles a source file of this crate into a shared library in a temporary directory. Returns `None` without a compiler.
 pub(crate) fn compile(source: &str, library: &str) -> Option<tempfile::TempDir> {
     let dir = tempfile::tempdir().unwrap();
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join(source);
@@ -56,18 +55,18 @@ pub(crate) fn compile(source: &str, library: &str) -> Option<tempfile::TempDir> 
 }
 
 fn load(dir: tempfile::TempDir) -> HostKernels {
-    // SAFETY: a library without initialisers, made of this folder's source.
+    // SAFETY: the library is built from this crate's source, and has no initialisers.
     let library = unsafe { Library::new(dir.path().join("code.so")) }.unwrap();
-    // For the rest of the process: nothing then outlives its code.
+    // Leak the library, so that no function pointer outlives its code.
     let library: &'static Library = Box::leak(Box::new(library));
     HostKernels(Kernel::ALL.map(|kernel| {
         let name = format!("{}_on_host", kernel.name());
-        // SAFETY: a function of that signature: on_host.cpp defines one for each kernel.
+        // SAFETY: on_host.cpp defines a function with this signature for each kernel.
         *unsafe { library.get::<HostKernel>(name.as_bytes()) }.unwrap()
     }))
 }
 
-/// The processor, as if it were a device. It computes while it is asked to begin.
+/// A mock device that computes synchronously on the CPU, in `launch`.
 #[derive(Debug)]
 pub(crate) struct HostDevice {
     kernels: HostKernels,
@@ -79,7 +78,7 @@ impl HostDevice {
     }
 }
 
-/// Host memory for both sides.
+/// Host memory that stands for both sides of a slot.
 #[derive(Debug)]
 pub(crate) struct HostSlot {
     pub(crate) memory: Vec<u8>,
@@ -91,7 +90,7 @@ impl HostSlot {
         Self { memory: vec![0; TOTAL_SHARDS * SHARD_BYTES_MAX], outputs: 0..0 }
     }
 
-    /// What comes next.
+    /// Sets the output range for the next job.
     pub(crate) fn prepare(&mut self, work: &Work, shard_bytes: usize) {
         let start = DATA_SHARDS * shard_bytes;
         self.outputs = start..start + work.requested().len() * shard_bytes;
@@ -138,7 +137,7 @@ impl Device for HostDevice {
             let plan = work.plan();
             for Launch { blocks, stripes, batch } in launches(&stripes) {
                 let kernel = self.kernels.0[work.kernel as usize];
-                // SAFETY: every stripe lies in the memory of a slot, which is this batch's; the parameters are the kernel's.
+                // SAFETY: every stripe is in a slot that this batch owns, and the parameters match the kernel.
                 unsafe { kernel(blocks, stripes, (&raw const *batch).cast(), plan.as_ptr().cast()) };
             }
         }

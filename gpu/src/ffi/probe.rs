@@ -1,7 +1,6 @@
-//! What there is: the driver, its version, its devices. No context is made on any.
+//! Detects the driver, its version and its devices, without creating a context.
 //!
-//! Invariant: but for the two `is_present`, call only after [`driver_is_present`] said yes: without the library the bindings
-//! panic. The caller catches that.
+//! Invariant: apart from the two `is_present` functions, call these only after [`driver_is_present`] has returned `true`. The bindings panic without the library; the caller catches that.
 
 use cudarc::driver::{result, sys};
 
@@ -11,13 +10,13 @@ use crate::device::DeviceError;
 /// One CUDA device.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FoundDevice {
-    /// Its number in the driver's order.
+    /// Index of the device in the driver's order.
     pub ordinal: i32,
-    /// Its name, as the driver tells it.
+    /// Name reported by the driver.
     pub name: String,
-    /// Its compute capability, `(major, minor)`: `(9, 0)` is sm_90.
+    /// Compute capability as `(major, minor)`: `(9, 0)` is sm_90.
     pub compute_capability: (i32, i32),
-    /// Its memory, bytes.
+    /// Total device memory in bytes.
     pub memory_bytes: usize,
 }
 
@@ -33,7 +32,7 @@ pub(crate) fn compiler_is_present() -> bool {
     unsafe { cudarc::nvrtc::sys::is_culib_present() }
 }
 
-/// The CUDA version that the driver serves.
+/// Returns the CUDA version that the driver supports.
 pub(crate) fn driver_version() -> Result<(i32, i32), DeviceError> {
     result::init().in_call("cuInit")?;
     let mut version = 0;
@@ -42,13 +41,13 @@ pub(crate) fn driver_version() -> Result<(i32, i32), DeviceError> {
     Ok((version / 1000, version % 1000 / 10))
 }
 
-/// The devices that the driver shows.
+/// Lists the driver's devices.
 pub(crate) fn devices() -> Result<Vec<FoundDevice>, DeviceError> {
     let count = result::device::get_count().in_call("cuDeviceGetCount")?;
     (0..count).map(device).collect()
 }
 
-/// One of them.
+/// Describes the device with this ordinal.
 pub(super) fn device(ordinal: i32) -> Result<FoundDevice, DeviceError> {
     describe(ordinal).in_call("cuDeviceGetAttribute")
 }
@@ -59,7 +58,7 @@ fn describe(ordinal: i32) -> Result<FoundDevice, result::DriverError> {
         CU_DEVICE_ATTRIBUTE_COMPUTE_CAPABILITY_MINOR as MINOR,
     };
     let handle = result::device::get(ordinal)?;
-    // SAFETY: the handle is one that the driver has just given.
+    // SAFETY: the driver has just returned the handle.
     let (major, minor, memory_bytes) = unsafe {
         (
             result::device::get_attribute(handle, MAJOR)?,

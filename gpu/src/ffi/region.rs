@@ -1,10 +1,8 @@
-//! Memory of CUDA devices that somebody else has allocated, such as the tensors of a training job.
+//! CUDA device memory that is allocated by the application, such as a training job's tensors.
 //!
-//! The driver knows what an address is: what is no memory of a device, was freed, or is shorter than was said, is refused. Nothing here reads
-//! or writes such memory by the processor.
+//! Addresses are validated with the driver: memory that is not on a device, was freed, or is shorter than claimed is rejected. This module never accesses such memory from the CPU.
 //!
-//! Invariant: an owner is dropped after the last region that was made of it, and a region does nothing outside of its memory. What a device that
-//! hangs may still write to is never given back.
+//! Invariant: an owner is dropped only after the last region made from it, and a region never accesses anything outside its memory. Memory that a hung device may still write to is never released.
 
 use std::fmt;
 use std::ops::Range;
@@ -25,57 +23,56 @@ use crate::device::{DeviceError, call_with_timeout, catch_driver_panic};
 use crate::digest::{SUBTREE_BYTES, digest, subtree_count};
 use crate::selector::STARTUP_TIMEOUT;
 
-/// How often a stream is looked at that is waited for: it may have seconds of the program's own work.
+/// Polling interval while waiting for a stream, which may have seconds of application work queued.
 const POLL_INTERVAL: Duration = Duration::from_micros(50);
-/// The kernels read so many bytes at once.
+/// Size of the kernels' vector loads, and so the required alignment.
 const VECTOR_BYTES: u64 = 16;
 
-/// The owner of memory on a CUDA device, for as long as it lives.
+/// Owns memory on a CUDA device, and keeps it allocated.
 ///
-/// Dropping it gives the memory back. That happens on any thread, in the middle of a transfer's end: it must not wait for anything.
+/// Dropping the owner releases the memory. This can happen on any thread while a transfer completes, so it must not block.
 ///
 /// # Safety
 ///
-/// - If `bytes` bytes from `address` are of a device's memory, they stay allocated until the owner is dropped.
-/// - `filled_by` is the handle of a stream that exists when the memory is taken, or nothing.
-/// - The answers never change.
+/// - If the `bytes` bytes at `address` are device memory, they must stay allocated until the owner is dropped.
+/// - `filled_by` must return `None`, or the handle of a stream that exists when the region is created.
+/// - The methods must always return the same values.
 pub unsafe trait CudaMemory: Send + Sync + 'static {
-    /// The first byte, as the device addresses it.
+    /// Returns the device address of the first byte.
     fn address(&self) -> u64;
 
-    /// How many.
+    /// Returns the size in bytes.
     fn bytes(&self) -> usize;
 
-    /// Whether they may be written to.
+    /// Whether the memory may be written to.
     fn is_writable(&self) -> bool;
 
-    /// A stream (`CUstream`) with work that still reads or fills the memory: it is waited for before anything else is done with it. 1 and 2 are
-    /// the default streams.
+    /// Returns a stream (`CUstream`) whose pending work still reads or writes the memory. It is waited for before the memory is used. 1 and 2 are the default streams.
     fn filled_by(&self) -> Option<u64> {
         None
     }
 }
 
-/// Why memory was not taken for that of a device.
+/// Why a pointer was rejected as device memory.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PointerError {
     /// The driver does not know the address.
     #[error("{0:#x} is not CUDA device memory: it is host memory, was freed, or was never allocated")]
     Unknown(u64),
-    /// Memory of the host, which devices can reach.
+    /// The address is host memory that is known to the driver.
     #[error("the memory at {0:#x} is host memory: pass it as a host buffer")]
     Host(u64),
-    /// The allocation ends before.
+    /// The range extends beyond its allocation.
     #[error("{bytes} bytes were specified at {address:#x}, but only {room} are allocated")]
     TooLong {
-        /// The first byte.
+        /// Start address of the range.
         address: u64,
-        /// How many were named.
+        /// Number of bytes requested.
         bytes: usize,
-        /// How many there are.
+        /// Number of bytes available from that address.
         room: u64,
     },
-    /// It is to be written to, and may only be read.
+    /// A write was requested, but the memory is read-only.
     #[error("the memory at {0:#x} is read-only")]
     ReadOnly(u64),
     /// There is no driver, or it failed.
@@ -83,7 +80,7 @@ pub enum PointerError {
     Driver(#[from] DeviceError),
 }
 
-/// Why other drivers cannot reach memory of a device here.
+/// Why device memory cannot be shared with other drivers.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct NotShared(String);
@@ -94,18 +91,18 @@ impl From<DeviceError> for NotShared {
     }
 }
 
-/// The devices that memory was found on. Each is let go with the last of its regions and this.
+/// Caches per-device state for regions. A device is released once this and all its regions are dropped.
 #[derive(Default)]
 pub struct CudaDevices {
     workers: Mutex<Vec<(i32, Arc<Worker>)>>,
 }
 
 impl CudaDevices {
-    /// Takes memory of a device, as the driver knows it, and waits for the stream that fills it.
+    /// Validates `memory` with the driver, waits for the stream that fills it, and returns it as a region.
     pub fn region(&self, memory: impl CudaMemory) -> Result<CudaRegion, PointerError> {
         let (address, bytes) = (memory.address(), memory.bytes());
         let info = call_with_timeout(STARTUP_TIMEOUT.scaled(), move || {
-            // To look for it takes the loader a while, each time.
+            // Cache success, because searching for the library is slow.
             static DRIVER_LOADED: OnceLock<()> = OnceLock::new();
             if DRIVER_LOADED.get().is_none() {
                 if !driver_is_present() {
@@ -135,16 +132,16 @@ impl CudaDevices {
     }
 }
 
-/// Memory as other drivers can reach it.
+/// Device memory exported for other drivers.
 #[derive(Debug)]
 pub struct DmaBuf {
-    /// What the kernel hands from one driver to the other.
+    /// The DMA-BUF file descriptor.
     pub file: OwnedFd,
-    /// Where the region begins in it.
+    /// Offset of the region within the DMA-BUF.
     pub offset: u64,
 }
 
-/// Memory of a device that somebody else owns.
+/// A range of device memory that is owned by the application.
 pub struct CudaRegion {
     worker: Arc<Worker>,
     info: PointerInfo,
@@ -152,32 +149,32 @@ pub struct CudaRegion {
 }
 
 impl CudaRegion {
-    /// How many bytes.
+    /// Returns the size in bytes.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.memory.bytes()
     }
 
-    /// The first byte, as the device addresses it.
+    /// Returns the device address of the first byte.
     #[must_use]
     pub fn address(&self) -> u64 {
         self.memory.address()
     }
 
-    /// Whether it may be written to.
+    /// Whether the region may be written to.
     #[must_use]
     pub fn is_writable(&self) -> bool {
         self.memory.is_writable()
     }
 
-    /// Copies the bytes from `offset` on to the host.
+    /// Copies bytes at `offset` to the host.
     pub fn read(&self, offset: usize, into: &mut [u8]) -> Result<(), PointerError> {
         let from = self.range_address(offset..offset.saturating_add(into.len()))?;
-        // SAFETY: the part lies in the region, whose owner keeps it allocated.
+        // SAFETY: the range is within the region, whose owner keeps it allocated.
         Ok(catch_driver_panic(|| unsafe { self.worker.read(from, into) })?)
     }
 
-    /// Copies bytes of the host to the place at `offset`.
+    /// Copies `from` into the region at `offset`.
     pub fn write(&self, offset: usize, from: &[u8]) -> Result<(), PointerError> {
         if !self.is_writable() {
             return Err(PointerError::ReadOnly(self.address()));
@@ -186,13 +183,13 @@ impl CudaRegion {
         // SAFETY: as above.
         let written = catch_driver_panic(|| unsafe { self.worker.write(to, from) });
         if matches!(written, Err(DeviceError::Hung(_))) {
-            // The copy may come later, and must not meet what somebody else has there by then.
+            // The copy may still happen, so leak the memory to prevent its reuse.
             std::mem::forget(self.memory.clone());
         }
         Ok(written?)
     }
 
-    /// Shows the memory to other drivers, such as a network card's, where it can also be digested in its place.
+    /// Exports the memory to other drivers, such as a network card's. Fails unless it can also be hashed on the device.
     pub fn share(&self) -> Result<DmaBuf, NotShared> {
         let not_shared = |reason: &str| Err(NotShared(reason.to_owned()));
         if self.info.is_managed {
@@ -217,7 +214,7 @@ impl CudaRegion {
         })?)
     }
 
-    /// Has the device see what another one has written to the memory.
+    /// Makes writes by another device, such as a network card, visible to this one.
     pub fn order_writes(&self) -> Result<(), DeviceError> {
         use sys::CUGPUDirectRDMAWritesOrdering::CU_GPU_DIRECT_RDMA_WRITES_ORDERING_OWNER as OWNER;
         catch_driver_panic(|| {
@@ -238,18 +235,18 @@ impl CudaRegion {
         })
     }
 
-    /// BLAKE3 of a part that begins on a multiple of 16, computed where it lies.
+    /// Computes the BLAKE3 hash of a range on the device. The range must start at a multiple of 16.
     pub fn blake3(&self, range: Range<usize>) -> Result<[u8; 32], PointerError> {
         let from = self.range_address(range.clone())?;
         let whole = subtree_count(range.len());
-        // SAFETY: the part lies in the region, whose owner keeps it allocated.
+        // SAFETY: the range is within the region, whose owner keeps it allocated.
         let values = catch_driver_panic(|| unsafe { self.worker.chaining_values(from, whole) })?;
         let mut last = vec![0; range.len() - whole * SUBTREE_BYTES];
         self.read(range.start + whole * SUBTREE_BYTES, &mut last)?;
         Ok(digest(values, &last))
     }
 
-    /// The address of a part, which must be inside.
+    /// Checks that `range` is within the region, and returns its address.
     fn range_address(&self, range: Range<usize>) -> Result<u64, PointerError> {
         let (address, space) = (self.address(), self.bytes() as u64);
         if range.start > range.end || range.end > self.bytes() {
@@ -263,7 +260,7 @@ impl CudaRegion {
         let _entered = self.worker.context.enter_scoped()?;
         let since = Instant::now();
         loop {
-            // SAFETY: the owner vouches for the handle.
+            // SAFETY: the owner guarantees that the handle is valid.
             match unsafe { sys::cuStreamQuery(stream as sys::CUstream) } {
                 sys::CUresult::CUDA_ERROR_NOT_READY if since.elapsed() > STARTUP_TIMEOUT.scaled() => {
                     return Err(DeviceError::Hung(since.elapsed()));
@@ -281,23 +278,23 @@ impl fmt::Debug for CudaRegion {
     }
 }
 
-/// What the driver says of an address.
+/// The driver's attributes of an address.
 #[derive(Clone, Copy)]
 struct PointerInfo {
     ordinal: i32,
     is_managed: bool,
-    /// A handle, or zero: memory of a pool has none.
+    /// Context handle, or zero for pool memory.
     context: usize,
-    /// Where its allocation, or the mapped piece of it, ends.
+    /// End of the allocation, or of the mapping that contains the address.
     end: u64,
 }
 
-/// What lies at an address; all of it must be of one device.
+/// Looks up an address range, which must be entirely on one device.
 fn locate_range(address: u64, bytes: usize) -> Result<PointerInfo, PointerError> {
     let end = address.checked_add(bytes as u64).ok_or(PointerError::Unknown(address))?;
     let first = query_pointer(address)?;
     let mut reached = first.end;
-    // What is mapped piece by piece is one allocation to its user.
+    // Contiguous mappings count as one allocation.
     while reached < end {
         match query_pointer(reached) {
             Ok(next) if next.ordinal == first.ordinal && next.end > reached => reached = next.end,
@@ -319,7 +316,7 @@ fn query_pointer(address: u64) -> Result<PointerInfo, PointerError> {
         (Pointer::CU_POINTER_ATTRIBUTE_RANGE_SIZE, (&raw mut size).cast()),
     ];
     let (mut names, mut outputs) = (attributes.map(|(name, _)| name), attributes.map(|(_, place)| place));
-    // SAFETY: each place is as large as its attribute, and the driver takes any address.
+    // SAFETY: each output has the size of its attribute, and the driver accepts any address.
     let response = unsafe {
         sys::cuPointerGetAttributes(
             attributes.len() as u32,
@@ -342,7 +339,7 @@ fn query_pointer(address: u64) -> Result<PointerInfo, PointerError> {
     }
 }
 
-/// The driver hands out whole pages.
+/// Exports a range as a DMA-BUF, rounded out to whole pages as the driver requires.
 fn dma_buf(worker: &Worker, address: u64, bytes: usize) -> Result<DmaBuf, DeviceError> {
     let page = rustix::param::page_size() as u64;
     let start = address - address % page;
@@ -350,12 +347,12 @@ fn dma_buf(worker: &Worker, address: u64, bytes: usize) -> Result<DmaBuf, Device
     let mut file = -1_i32;
     let kind = sys::CUmemRangeHandleType::CU_MEM_RANGE_HANDLE_TYPE_DMA_BUF_FD;
     let _entered = worker.context.enter_scoped()?;
-    // SAFETY: a context is current, and there is a place for a descriptor.
+    // SAFETY: a context is current, and `file` can hold a descriptor.
     unsafe {
         sys::cuMemGetHandleForAddressRange((&raw mut file).cast(), start, length as usize, kind, 0)
             .result()
             .in_call("cuMemGetHandleForAddressRange")?;
-        // A new descriptor, which is ours.
+        // The descriptor is new, so we own it.
         Ok(DmaBuf { file: OwnedFd::from_raw_fd(file), offset: address - start })
     }
 }

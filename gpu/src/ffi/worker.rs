@@ -1,7 +1,6 @@
-//! What copies between a device's memory and the host's, and digests what lies in the device's: a stream with some memory of its own on both
-//! sides, for each caller at a time.
+//! Copies between device and host memory, and hashes device memory. Each concurrent caller gets a lane: a stream with its own host and device buffers.
 //!
-//! Invariant: no slice of a caller is given to the driver, so that a device that hangs can write to nothing that is anybody else's.
+//! Invariant: a caller's slice is never passed to the driver, so a hung device cannot write to the caller's host memory.
 
 use std::ffi::c_void;
 use std::sync::{Arc, OnceLock};
@@ -23,19 +22,19 @@ use crate::work::THREADS;
 const DIGEST: KernelSource =
     KernelSource { text: include_str!("../kernel/digest.cu"), ptx: include_str!("../kernel/digest.ptx") };
 
-/// What is copied at once, bytes.
+/// Size of the staging buffer, and so of each copy.
 const STAGED_BYTES: usize = 4 << 20;
-/// Pieces whose values are computed at once.
+/// Number of subtrees hashed per batch.
 const SUBTREES_PER_BATCH: usize = 256;
 const CHUNKS_PER_BATCH: usize = SUBTREES_PER_BATCH << LEVELS;
-/// Of a chaining value.
+/// Size of a chaining value.
 const VALUE_BYTES: usize = 32;
-/// What the program itself does on the device may come first.
+/// Generous, because the application's own work on the device may run first.
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// So long the end is looked for without a pause, and so long are the pauses.
+/// How long to spin for completion, and the sleep interval after that.
 const SPIN: Duration = Duration::from_micros(50);
 
-/// One level of a digest's tree: the structure of `kernel/digest.cu`, word for word.
+/// One level of the hash tree. Must match the struct in `kernel/digest.cu` exactly.
 #[repr(C)]
 struct TreeLevel {
     from: u64,
@@ -51,7 +50,7 @@ struct Kernels {
     _loaded: LoadedModule,
 }
 
-// SAFETY: handles of the driver, which may be used from every thread.
+// SAFETY: driver handles may be used from any thread.
 unsafe impl Send for Kernels {}
 // SAFETY: as above.
 unsafe impl Sync for Kernels {}
@@ -63,9 +62,9 @@ struct ChainingValueBuffer {
 }
 
 impl ChainingValueBuffer {
-    /// In the context of the calling thread, which is this one.
+    /// `context` must be current on the calling thread.
     fn new(context: &Arc<Context>) -> Result<Self, DeviceError> {
-        // Those of the chunks, and behind them those of the first parents; the next levels take turns.
+        // Space for the chunks' values, followed by their parents'. Higher levels alternate between the two.
         let bytes = (CHUNKS_PER_BATCH + CHUNKS_PER_BATCH / 2) * VALUE_BYTES;
         // SAFETY: a context is current.
         let start = unsafe { result::malloc_sync(bytes) }.in_call("cuMemAlloc")?;
@@ -76,12 +75,12 @@ impl ChainingValueBuffer {
 impl Drop for ChainingValueBuffer {
     fn drop(&mut self) {
         let Ok(_entered) = self.context.enter_scoped() else { return };
-        // SAFETY: allocated in `new`; the stream that used it is past that.
+        // SAFETY: allocated in `new`; the stream has finished using it.
         let _ = unsafe { result::free_sync(self.start) };
     }
 }
 
-/// What one caller at a time works with.
+/// A stream and its buffers, used by one caller at a time.
 struct Lane {
     stream: Stream,
     staged: Pinned,
@@ -89,7 +88,7 @@ struct Lane {
 }
 
 impl Lane {
-    /// Waits for what was begun.
+    /// Waits for all launched work.
     fn finish(&self) -> Result<(), DeviceError> {
         self.stream.record_event()?;
         let since = Instant::now();
@@ -104,7 +103,7 @@ impl Lane {
     }
 }
 
-/// All that works on one device.
+/// The context, lanes and hash kernels of one device.
 pub(super) struct Worker {
     pub(super) context: Arc<Context>,
     lanes: Mutex<Vec<Lane>>,
@@ -117,15 +116,15 @@ impl Worker {
         Ok(Self { context, lanes: Mutex::default(), kernels: OnceLock::new() })
     }
 
-    /// Copies memory of the device out.
+    /// Copies device memory to the host.
     ///
     /// # Safety
-    /// So many bytes are there.
+    /// `from` must point to `into.len()` bytes of device memory.
     pub(super) unsafe fn read(&self, from: u64, into: &mut [u8]) -> Result<(), DeviceError> {
         self.with_lane(|lane| {
             for (number, chunk) in into.chunks_mut(STAGED_BYTES).enumerate() {
                 let from = from + (number * STAGED_BYTES) as u64;
-                // SAFETY: the lane's memory is as long as the longest piece, and lives until the stream is past this.
+                // SAFETY: the staging buffer fits the largest chunk, and lives until the copy completes.
                 unsafe { lane.stream.copy_out(lane.staged.as_mut_ptr(), from, chunk.len())? };
                 lane.finish()?;
                 chunk.copy_from_slice(&lane.staged[..chunk.len()]);
@@ -134,10 +133,10 @@ impl Worker {
         })
     }
 
-    /// Copies into memory of the device.
+    /// Copies host memory to the device.
     ///
     /// # Safety
-    /// So many bytes are there.
+    /// `to` must point to `from.len()` bytes of device memory.
     pub(super) unsafe fn write(&self, to: u64, from: &[u8]) -> Result<(), DeviceError> {
         self.with_lane(|lane| {
             for (number, chunk) in from.chunks(STAGED_BYTES).enumerate() {
@@ -151,15 +150,15 @@ impl Worker {
         })
     }
 
-    /// Whether it can digest.
+    /// Fails if the hash kernels cannot be loaded.
     pub(super) fn can_digest(&self) -> Result<(), DeviceError> {
         self.kernels().map(drop)
     }
 
-    /// The chaining values of so many whole pieces of memory of the device, which begins on a multiple of 16.
+    /// Returns the chaining values of `subtrees` whole subtrees at `from`, which must be a multiple of 16.
     ///
     /// # Safety
-    /// They are there.
+    /// `from` must point to that many subtrees of device memory.
     pub(super) unsafe fn chaining_values(
         &self,
         from: u64,
@@ -177,10 +176,10 @@ impl Worker {
             let mut found = Vec::with_capacity(subtrees);
             for first in (0..subtrees).step_by(SUBTREES_PER_BATCH) {
                 let count = SUBTREES_PER_BATCH.min(subtrees - first);
-                // SAFETY: as the caller promises; the rest is the lane's.
+                // SAFETY: the caller guarantees the input; the lane owns the rest.
                 let values = unsafe { launch_levels(lane, kernels, from, scratch, (first, count))? };
                 let bytes = count * VALUE_BYTES;
-                // SAFETY: both are the lane's, and longer.
+                // SAFETY: the lane owns both buffers, and they are large enough.
                 unsafe { lane.stream.copy_out(lane.staged.as_mut_ptr(), values, bytes)? };
                 lane.finish()?;
                 found.extend(lane.staged[..bytes].as_chunks::<VALUE_BYTES>().0);
@@ -199,7 +198,7 @@ impl Worker {
         self.kernels.get_or_init(load).as_ref().map_err(Clone::clone)
     }
 
-    /// Works with a lane. One that the device does not finish is neither used again nor freed.
+    /// Runs `work` with a lane. A lane whose work does not complete is leaked.
     fn with_lane<T>(&self, work: impl FnOnce(&mut Lane) -> Result<T, DeviceError>) -> Result<T, DeviceError> {
         let _entered = self.context.enter_scoped()?;
         let free = self.lanes.lock().pop();
@@ -221,10 +220,10 @@ impl Worker {
     }
 }
 
-/// Begins to compute the values of some pieces, and says where they will lie.
+/// Launches the hashing of `subtrees` subtrees from number `first`, and returns the address of their chaining values.
 ///
 /// # Safety
-/// The pieces lie at `from`, and `scratch` is of [`ChainingValueBuffer`].
+/// The input at `from` must contain those subtrees, and `scratch` must be a [`ChainingValueBuffer`].
 unsafe fn launch_levels(
     lane: &Lane,
     kernels: &Kernels,
@@ -240,11 +239,11 @@ unsafe fn launch_levels(
         first: (first << LEVELS) as u64,
         count,
     };
-    // SAFETY: as the caller promises.
+    // SAFETY: guaranteed by the caller.
     unsafe { run(lane, kernels.chunks, chunks)? };
     for _ in 0..LEVELS {
         count /= 2;
-        // SAFETY: each level lies behind the one that it is computed from, or before it, with room for both.
+        // SAFETY: each level is written to the other part of the scratch buffer than its input, and both fit.
         unsafe { run(lane, kernels.parents, TreeLevel { from: done, to: next, first: 0, count })? };
         (done, next) = (next, done);
     }
@@ -252,10 +251,10 @@ unsafe fn launch_levels(
 }
 
 /// # Safety
-/// The level's memory is of the device, and `function` one of [`Kernels`].
+/// The level must point to device memory, and `function` must be one of [`Kernels`].
 unsafe fn run(lane: &Lane, function: sys::CUfunction, mut level: TreeLevel) -> Result<(), DeviceError> {
     let blocks = level.count.div_ceil(u64::from(THREADS)) as u32;
     let mut parameters = [(&raw mut level).cast::<c_void>()];
-    // SAFETY: as the caller promises; a level is the parameter of both kernels.
+    // SAFETY: guaranteed by the caller; both kernels take a `TreeLevel`.
     unsafe { lane.stream.run(function, (blocks, 1), &mut parameters) }
 }

@@ -1,4 +1,4 @@
-//! The kernels of digests, as they are shipped, in the interpreter of PTX.
+//! Runs the bundled hash kernels in the PTX interpreter.
 
 use super::ptx::{Memory, Program};
 use crate::digest::{LEVELS, SUBTREE_BYTES, digest};
@@ -6,7 +6,7 @@ use crate::work::THREADS;
 use blake3::hazmat::HasherExt as _;
 
 const PTX: &str = include_str!("../kernel/digest.ptx");
-/// Where the device's memory begins.
+/// Base address of the simulated device memory.
 const BASE: u64 = 1 << 32;
 
 struct Bytes(Vec<u8>);
@@ -32,7 +32,7 @@ fn ptx_chaining_values_match_blake3() {
     let mut memory = Bytes(bytes.clone());
     let (first, second) = (BASE + bytes.len() as u64, BASE + bytes.len() as u64 + (SUBTREE_BYTES / 8) as u64);
     memory.0.resize(bytes.len() + SUBTREE_BYTES / 4, 0);
-    // The second of three pieces, to have a number that is not zero.
+    // Hash the second of three subtrees, so that the chunk counter is not zero.
     let mut values = vec![blake3::Hasher::new().update(&bytes[..SUBTREE_BYTES]).finalize_non_root()];
     let mut count = 1 << LEVELS;
     run(&chunks, [BASE + SUBTREE_BYTES as u64, first, count, count], &mut memory);

@@ -1,4 +1,4 @@
-//! `kernel/code.cu` as the C++ compiler takes it, and `kernel/code.ptx` as CUDA's compiler made it, against the reference, byte for byte.
+//! Checks `kernel/code.cu`, compiled as C++, and `kernel/code.ptx`, compiled by CUDA, byte for byte against the reference.
 
 use super::ptx::PtxDevice;
 use super::{Shards, loss_patterns, stripe};
@@ -6,7 +6,7 @@ use crate::device::{Device, Input, Job, Slot};
 use crate::ffi::on_host::{HostDevice, HostSlot, compiled};
 use crate::work::Work;
 
-/// Runs stripes as one batch, and compares what comes out.
+/// Runs stripes as one batch, and verifies the output.
 fn check(device: &mut impl Device<Slot = HostSlot>, slots: &mut Vec<HostSlot>, batch: &[(Work, &Shards)]) {
     let mut jobs: Vec<Job<HostSlot>> = batch
         .iter()
@@ -35,7 +35,7 @@ fn check(device: &mut impl Device<Slot = HostSlot>, slots: &mut Vec<HostSlot>, b
     }
 }
 
-/// All patterns of lost shards, with each number of wanted ones.
+/// Tests every loss pattern, with every number of requested shards.
 fn all_patterns(mut device: impl Device<Slot = HostSlot>, shard_bytes: usize) {
     let (shards, mut slots) = (stripe(shard_bytes, 1), Vec::new());
     let (mut patterns, mut rebuilt) = (0, 0);
@@ -45,7 +45,7 @@ fn all_patterns(mut device: impl Device<Slot = HostSlot>, shard_bytes: usize) {
         if lost.is_empty() {
             check(&mut device, &mut slots, &[(Work::encode(), &shards)]);
         }
-        // Each number of them, from either end, each order.
+        // Request each number of lost shards, from both ends of the list.
         for requested in (1..=lost.len())
             .flat_map(|rows| [lost[..rows].to_vec(), lost.iter().rev().take(rows).copied().collect()])
         {
@@ -68,7 +68,7 @@ fn every_loss_pattern_in_ptx() {
     all_patterns(PtxDevice::new(), 64);
 }
 
-/// Around the ends of threads, blocks and CRC blocks, up to the longest.
+/// Tests lengths around thread, block and CRC block boundaries, up to the maximum.
 #[test]
 fn encode_at_many_lengths() {
     let Some(kernels) = compiled() else { return };
@@ -93,7 +93,7 @@ fn encode_at_many_lengths() {
     }
 }
 
-/// Stripes of many sizes share launches, more of them than one launch takes.
+/// Tests a batch with stripes of many sizes, more than fit in one launch.
 fn check_large_batch(mut device: impl Device<Slot = HostSlot>) {
     let stripes: Vec<Shards> = (1..=27).map(|number| stripe(number * 320, number as u64)).collect();
     let present = std::array::from_fn(|shard| shard != 2 && shard != 12);

@@ -1,4 +1,4 @@
-//! Tests of the whole crate on machines without a GPU: the kernels' source as the C++ compiler understands it, and devices that fail.
+//! Tests that need no GPU: the kernels compiled as C++, and mock devices with faults.
 
 mod digest;
 mod kernels;
@@ -14,12 +14,12 @@ use tenfour_erasure::{Codec, by_name};
 /// All 14 shards.
 pub(crate) type Shards = [Vec<u8>; 14];
 
-/// `reed-solomon-erasure`, or the portable kernel where that does not run.
+/// Returns `reed-solomon-erasure`, or the portable kernel if that is unavailable.
 fn reference() -> Arc<dyn Codec> {
     by_name("reed-solomon-erasure").or_else(|| by_name("scalar")).unwrap()
 }
 
-/// Random data, and parity by the reference.
+/// Returns a stripe of random data, with parity from the reference codec.
 pub(crate) fn stripe(shard_bytes: usize, seed: u64) -> Shards {
     let mut random = StdRng::seed_from_u64(seed);
     let mut shards: Shards = std::array::from_fn(|_| vec![0; shard_bytes]);
@@ -32,7 +32,7 @@ pub(crate) fn stripe(shard_bytes: usize, seed: u64) -> Shards {
     shards
 }
 
-/// The data, and room for parity.
+/// Returns the ten data shards.
 pub(crate) fn data(shards: &Shards) -> [&[u8]; 10] {
     std::array::from_fn(|shard| &shards[shard][..])
 }

@@ -1,8 +1,6 @@
-//! The shipped PTX as a [`Device`]: executed instruction by instruction, thread after thread. So what is tested is what the compiler
-//! made of the kernels, inline assembly and the places of parameters included.
+//! A [`Device`] that interprets the bundled PTX, one thread at a time. This tests the compiler's output, including inline assembly and parameter layout.
 //!
-//! It knows the instructions that are in `kernel/code.ptx` and `kernel/digest.ptx`, as NVIDIA's "PTX ISA" 8.1 defines them, and stops at any
-//! other.
+//! It implements the instructions used in `kernel/code.ptx` and `kernel/digest.ptx`, as defined by NVIDIA's "PTX ISA" 8.1, and panics on any other.
 
 use std::collections::HashMap;
 
@@ -12,9 +10,9 @@ use crate::host_memory::Registrations;
 use crate::work::{Kernel, Launch, THREADS, launches};
 
 const PTX: &str = include_str!("../kernel/code.ptx");
-/// Where a stripe's memory begins, in the device's addresses: that of slot `n` at `n + 1` times it.
+/// Spacing of slots in the simulated address space: slot `n` starts at `n + 1` times this.
 const SLOT_ADDRESSES: u64 = 1 << 32;
-/// Where a kernel's second parameter begins, in the addresses of parameters.
+/// Address of a kernel's second parameter in the parameter space.
 const SECOND_PARAMETER: u64 = 1 << 16;
 
 #[derive(Debug, Clone, Copy)]
@@ -33,7 +31,7 @@ struct Instruction {
     operands: Vec<Operand>,
 }
 
-/// A kernel, decoded. Registers of all kinds are numbered together, the special ones first.
+/// A decoded kernel. Registers of all types share one numbering, with the special ones first.
 #[derive(Debug)]
 pub(super) struct Program {
     instructions: Vec<Instruction>,
@@ -46,7 +44,7 @@ const THREAD: usize = 2;
 
 /// The device's memory, in vectors of 16 bytes.
 pub(super) trait Memory {
-    /// That at this address, a multiple of 16.
+    /// Returns the vector at `address`, a multiple of 16.
     fn vector(&mut self, address: u64) -> &mut [u8; 16];
 }
 
@@ -133,7 +131,7 @@ impl Program {
         Self { instructions, registers }
     }
 
-    /// All threads of a grid, one after the other.
+    /// Runs all threads of a grid sequentially.
     pub(super) fn run_grid(
         &self,
         (blocks, stripes): (u32, u32),
@@ -150,7 +148,7 @@ impl Program {
         }
     }
 
-    /// One thread of the grid.
+    /// Runs one thread.
     fn run(&self, registers: &mut [u64], parameters: &[&[u8]; 2], memory: &mut (impl Memory + ?Sized)) {
         let mut at = 0;
         while let Some(Instruction { guard, opcode, operands }) = self.instructions.get(at) {
@@ -222,7 +220,7 @@ impl Program {
     }
 }
 
-/// Four of the eight bytes of two words, chosen by a nibble each, whose highest bit asks for the sign of the byte instead.
+/// Implements `prmt`: each selector nibble picks one of eight bytes, or replicates its sign if the nibble's top bit is set.
 fn permuted(low: u32, high: u32, selector: u32) -> u32 {
     let bytes = (u64::from(high) << 32 | u64::from(low)).to_le_bytes();
     u32::from_le_bytes(std::array::from_fn(|position| {

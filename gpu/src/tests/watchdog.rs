@@ -1,4 +1,4 @@
-//! A device that fails in every way that one can, and callers that do not notice.
+//! Injects every kind of device fault, and checks that callers are unaffected.
 
 use std::process::Command;
 use std::sync::atomic::Ordering;
@@ -18,10 +18,9 @@ use crate::host_memory::Registrations;
 use crate::measure;
 use crate::selector::{CodecSelector, Cost, Costs, Operation, When};
 
-/// Short enough for a test, and as long as a crowded machine keeps a thread waiting.
+/// Short enough for a test, but longer than scheduling delays on a loaded machine.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What goes wrong.
 #[derive(Debug, Clone, Copy, PartialEq)]
 enum Fault {
     None,
@@ -30,15 +29,15 @@ enum Fault {
     NeverDone,
     LaunchHangs,
     Panics,
-    /// One bit of the last byte.
+    /// Flips a bit in the last output byte.
     WrongBit,
-    /// Nothing was written.
+    /// Writes no output.
     NoOutput,
-    /// None: it computes for a second, and answers slowly whether that is over.
+    /// Not a failure: computes for a second, and responds slowly to polls.
     Slow,
 }
 
-/// The fault that there is now, and a bell for who waits for another.
+/// The current fault, and a condition variable that signals changes.
 #[derive(Debug)]
 struct FaultSwitch(Mutex<Fault>, Condvar);
 
@@ -114,7 +113,7 @@ impl Device for FaultyDevice {
     }
 }
 
-/// A codec on a device with that fault, and the switch to another.
+/// Returns a codec on a device with this fault, its counters, and a switch to change the fault.
 fn faulty(
     fault: Fault,
     timeout: Duration,
@@ -174,12 +173,12 @@ fn healthy_device_is_used() {
     assert_eq!((load(&counters.stripes), load(&counters.cpu_fallbacks)), (72, 0));
 }
 
-/// Each way to fail, from the first stripe on and in the middle, with callers from all sides.
+/// Tests each fault with concurrent callers, both on the first stripe and after some successes.
 #[test]
 fn device_faults_are_invisible_to_callers() {
     let default_hook = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |info| {
-        // A test of a panic is not one.
+        // Suppress the output of the injected panic.
         if info.payload().downcast_ref::<&str>() != Some(&"no cuFoo") {
             default_hook(info);
         }
@@ -211,7 +210,7 @@ fn device_faults_are_invisible_to_callers() {
             let lost = codec.engine().failure().unwrap().to_string();
             assert!(lost.starts_with(reason), "{fault:?}: {lost}");
             assert!((1..=4).contains(&load(&counters.cpu_fallbacks)), "{fault:?}");
-            // For good: also when it would work again.
+            // The device stays disabled even if it would work again.
             switch.set(Fault::None);
             check_encode(&codec, &shards).unwrap();
             check_rebuild(&codec, &shards, &[0, 5]);
@@ -222,7 +221,7 @@ fn device_faults_are_invisible_to_callers() {
     drop(std::panic::take_hook());
 }
 
-/// A stripe that meets an idle lane goes alone, those that meet none go together, and those that find no slot go to the processor.
+/// Stripes are launched alone while a lane is idle, batched when none is, and run on the CPU when no slot is free.
 #[test]
 fn batches_form_under_load_only() {
     let Some((codec, counters, switch)) = faulty(Fault::NeverDone, Duration::from_secs(60)) else { return };
@@ -237,10 +236,10 @@ fn batches_form_under_load_only() {
             scope.spawn(|| check_encode(&codec, &shards).unwrap());
         }
         wait_until(|| !engine.has_free_slot());
-        // On the processor, while the device keeps all slots.
+        // This runs on the CPU, since the device holds all slots.
         check_encode(&codec, &shards).unwrap();
         assert_eq!(load(&counters.declined), 1);
-        // Whoever has a slot hands it over at once.
+        // Give the threads that hold slots time to submit their jobs.
         thread::sleep(Duration::from_millis(100));
         switch.set(Fault::None);
     });
@@ -325,20 +324,20 @@ fn machine_is_busy_when_all_cpus_encode() {
 #[test]
 #[ignore = "stops its process: the test below gives it one"]
 fn stopped_with_a_stripe_under_way() {
-    // The threads that wake again get their turn within it.
+    // Long enough for the threads to be scheduled after the process resumes.
     let timeout = Duration::from_secs(6);
     let Some((codec, counters, _switch)) = faulty(Fault::Slow, timeout) else { return };
     thread::scope(|scope| {
         scope.spawn(|| check_encode(&codec, &stripe(4096, 2)).unwrap());
         wait_until(|| codec.engine().batches() == 1);
-        // Longer than anybody waits for a device.
+        // Suspend the process for longer than a caller waits for the device.
         let stop = format!("kill -STOP $PPID; sleep {}; kill -CONT $PPID", 3 * timeout.as_secs() + 1);
         assert!(Command::new("sh").args(["-c", &stop]).status().unwrap().success());
     });
     assert_eq!((codec.engine().failure(), load(&counters.stripes)), (None, 1));
 }
 
-/// By SIGSTOP, or with the virtual machine that it runs on.
+/// A process can be suspended by SIGSTOP, or together with its virtual machine.
 #[test]
 fn suspended_process_keeps_its_device() {
     let mut command = Command::new(std::env::current_exe().unwrap());

@@ -1,4 +1,4 @@
-//! On a CUDA device, with the feature `gpu-tests`: that it is used, and that its bytes are those of the reference.
+//! Tests on a real CUDA device (feature `gpu-tests`): the device is used, and its output matches the reference.
 
 use crate::on_device;
 

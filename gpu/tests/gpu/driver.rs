@@ -1,6 +1,6 @@
-//! The driver calls of `src/ffi`, against a `libcuda.so` that this test compiles: `tests/driver/cuda.cpp`, strict, and without a GPU.
+//! Tests the driver calls in `src/ffi` without a GPU, against a strict mock `libcuda.so` compiled from `driver/cuda.cpp`.
 //!
-//! A library is found by where the loader looks when a process starts, so the tests run in a process of their own.
+//! The loader's search path is fixed at process start, so the tests run in a child process.
 
 use std::path::Path;
 use std::process::{Command, Output};
@@ -37,7 +37,7 @@ mod without_a_gpu {
     }
 }
 
-/// What each test of these wants of the driver is in its environment.
+/// Tests in which environment variables change the mock driver's behaviour.
 mod with_another_driver {
     use std::path::PathBuf;
     use std::sync::Arc;
@@ -48,14 +48,14 @@ mod with_another_driver {
     use tenfour_gpu::{DeviceError, Gpu, OpenError, When};
     use tenfour_types::TimeScale;
 
-    /// What is to come back, whatever the driver does.
+    /// Runs `call`, and fails the test if it hangs.
     fn must_return<T: Send + 'static>(call: impl FnOnce() -> T + Send + 'static) -> T {
         let (sender, response) = channel();
         thread::spawn(move || sender.send(call()));
         response.recv_timeout(Duration::from_secs(120)).expect("the call is blocked on the driver")
     }
 
-    /// What hangs for ever need not be waited for longer.
+    /// Scales timeouts down, since these drivers hang forever.
     fn shorten_timeouts() {
         TimeScale::try_from(0.1).unwrap().set_for_process();
     }
@@ -104,7 +104,7 @@ mod with_another_driver {
             let gpu = gpu.clone();
             move || (gpu.register((), 4096, 40 << 30), gpu.measure())
         });
-        // Much memory takes longer.
+        // The timeout grows with the amount of memory.
         assert_eq!(registered, Err(DeviceError::Hung(Duration::from_secs(10))));
         assert_eq!((measured.err(), gpu.lost()), (registered.clone().err(), registered.err()));
     }
@@ -134,7 +134,7 @@ mod with_another_driver {
     }
 }
 
-/// The library, if there is a compiler to make it.
+/// Compiles the mock driver, or returns `None` without a compiler.
 fn driver() -> Option<tempfile::TempDir> {
     let dir = tempfile::tempdir().unwrap();
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/driver/cuda.cpp");

@@ -1,4 +1,4 @@
-//! What must hold on a device, whoever is its driver.
+//! Test cases shared by the real and the mock driver.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,7 +14,6 @@ fn gpu() -> Gpu {
     Gpu::open(best(), When::Always, 1).expect("these tests need a GPU")
 }
 
-/// The counter of that name.
 fn counter(gpu: &Gpu, name: &str) -> u64 {
     gpu.counted().into_iter().find(|(known, _)| *known == name).unwrap().1
 }
@@ -40,7 +39,7 @@ fn encode(gpu: &Gpu, shards: &Shards) {
     assert!(sums.iter().zip(shards).all(|(sums, shard)| *sums == block_sums(shard)));
 }
 
-/// Lengths around the ends of threads and blocks, several callers at once.
+/// Encodes lengths around thread and block boundaries, with concurrent callers.
 pub fn encode_at_many_lengths_from_many_threads() {
     let gpu = gpu();
     let lengths: Vec<usize> =
@@ -56,7 +55,7 @@ pub fn encode_at_many_lengths_from_many_threads() {
     assert_eq!(counter(&gpu, "gpu_stripes"), 4 * lengths.len() as u64);
 }
 
-/// Each set of up to four shards.
+/// Reconstructs every set of up to four lost shards.
 pub fn every_loss_pattern() {
     let gpu = gpu();
     let shards = stripe(4096 + 64, 1);
@@ -73,7 +72,7 @@ pub fn every_loss_pattern() {
     assert_eq!(counter(&gpu, "gpu_stripes"), 1470);
 }
 
-/// Without a copy into a slot.
+/// Encodes from registered memory, without a staging copy.
 pub fn registered_memory_is_read_where_it_is() {
     let gpu = gpu();
     let pages = Arc::new(vec![7_u8; 16 << 20]);
@@ -89,7 +88,7 @@ pub fn registered_memory_is_read_where_it_is() {
     assert_eq!((gpu.lost(), counter(&gpu, "gpu_stripes")), (None, 1));
 }
 
-/// Where the bytes are in the device's memory already.
+/// Encodes and reconstructs data that is already in device memory.
 pub fn memory_of_the_device() {
     let gpu = gpu();
     let stripes: Vec<Shards> = (0..30).map(|seed| stripe(1 << 16, seed)).collect();
@@ -114,7 +113,7 @@ pub fn memory_of_the_device() {
     assert!(memory.encode(stripes.len() + 1, 1 << 16).is_err());
 }
 
-/// At the start of a gateway.
+/// Measures costs as a gateway does at startup.
 pub fn both_sides_are_measured() {
     let gpu = gpu();
     let costs = gpu.measure().unwrap();
@@ -122,7 +121,7 @@ pub fn both_sides_are_measured() {
     assert_eq!((costs.0.len(), gpu.lost()), (20, None));
 }
 
-/// The table of `tenfour bench encode`.
+/// Runs the benchmark behind `tenfour bench encode`.
 pub fn rows_for_a_table() {
     let gpu = gpu();
     let rows = gpu.bench(&[64 << 10], Duration::from_millis(20)).unwrap();

@@ -1,4 +1,4 @@
-//! The probe on whatever machine this is.
+//! Runs the probe on the current machine, with or without a GPU.
 
 use tenfour_gpu::{LOOKED_FOR, probe};
 

@@ -1,4 +1,4 @@
-//! Endpoints that speak the JSON API of AWS KMS.
+//! Client for key services with the JSON API of AWS KMS.
 
 use super::super::KeyError;
 use super::client::{Client, ServiceRequest, ServiceResponse};
@@ -20,14 +20,14 @@ use time::macros::format_description;
 
 const DEFAULT_PROFILE: &str = "default";
 
-/// One endpoint.
+/// An AWS KMS-compatible endpoint.
 pub struct Aws {
     region: String,
     credentials: SecretFile,
     profile: Option<String>,
 }
 
-/// What the file has: lines such as `access_key = "AKIA…"`, or Amazon's own `aws_access_key_id = AKIA…`.
+/// Parsed from lines such as `access_key = "AKIA…"`, or Amazon's `aws_access_key_id = AKIA…`.
 #[derive(Clone, Copy, Default)]
 struct Credentials<'a> {
     access_key: &'a str,
@@ -44,12 +44,11 @@ struct KmsResponse<'a> {
 }
 
 impl Aws {
-    /// One of this region.
     pub fn new(region: &str, credentials_file: &Path, profile: Option<String>) -> Self {
         Self { region: region.to_owned(), credentials: SecretFile::new(credentials_file), profile }
     }
 
-    /// A new key, and what the endpoint makes of it.
+    /// Has the service generate a key, and returns it in plain and wrapped form.
     pub async fn generate_data_key(
         &self,
         client: &Client,
@@ -66,7 +65,7 @@ impl Aws {
         })
     }
 
-    /// The key that the endpoint has wrapped. What it wrapped says by which of its keys: `key` may be an alias, which another key has by now.
+    /// Has the service unwrap a key. The request omits `key`, because the ciphertext identifies its own key and an alias may have been reassigned since.
     pub async fn decrypt(
         &self,
         client: &Client,
@@ -170,7 +169,7 @@ impl<'a> Credentials<'a> {
     }
 }
 
-/// The context that a client gave: an object whose values are texts.
+/// Parses the client's encryption context, which must be a JSON object with string values.
 fn parse_context(context: Option<&str>) -> Result<BTreeMap<String, String>, KeyError> {
     let invalid =
         |_| KeyError::Rejected("the encryption context must be a JSON object with string values".to_owned());
@@ -185,10 +184,10 @@ fn parse_response<'a>(response: &'a ServiceResponse, key: &str) -> Result<KmsRes
         return serde_json::from_slice(&response.body).map_err(malformed);
     }
     let error: Value = serde_json::from_slice(&response.body).unwrap_or_default();
-    // Endpoints write it either way, or both.
+    // Implementations use either capitalisation, or both.
     let message = error["message"].as_str().or(error["Message"].as_str()).unwrap_or_default();
     let kind = error["__type"].as_str().unwrap_or_default();
-    // Some put the name of a service in front.
+    // Some implementations prefix the error type with a service name.
     Err(match kind.rsplit('#').next().unwrap_or_default() {
         "AccessDeniedException" | "AccessDenied" => KeyError::Denied(message.to_owned()),
         "NotFoundException" | "InvalidArnException" => KeyError::NoSuchKey(key.to_owned()),

@@ -1,4 +1,4 @@
-//! Questions to a key service over HTTP: a few attempts, each with an end, and none for a moment after all have failed.
+//! HTTP client for key services, with bounded retries, a timeout per attempt, and a short cooldown after all attempts have failed.
 
 use super::super::KeyError;
 use bytes::Bytes;
@@ -15,24 +15,23 @@ use tokio::sync::{AcquireError, Semaphore};
 use tokio::time::{sleep, timeout};
 use zeroize::Zeroizing;
 
-/// So often a question is asked.
+/// Maximum number of attempts per request.
 const ATTEMPTS_MAX: u32 = 3;
-/// The pause after the first attempt, doubled after each.
+/// Backoff after the first attempt. Doubles after each further one.
 const FIRST_BACKOFF: Duration = Duration::from_millis(100);
-/// So long nobody asks a service that did not answer.
+/// After all attempts have failed, new requests fail immediately for this long.
 const FAILURE_COOLDOWN: Duration = Duration::from_secs(1);
-/// Questions at once; others wait.
+/// Maximum number of concurrent requests; others wait.
 const CONCURRENT_REQUESTS_MAX: usize = 64;
-/// Longest answer.
+/// Maximum size of a response body.
 const RESPONSE_BYTES_MAX: usize = 64 << 10;
 
-/// Why a service cannot be asked.
+/// Why a key service client could not be created.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum ClientError {
-    /// Not a URL.
     #[error("invalid URL {0:?}: must start with http:// or https://")]
     Url(String),
-    /// Its certificate cannot be verified.
+    /// The TLS configuration for verifying the service could not be loaded.
     #[error(transparent)]
     Tls(#[from] TlsClientError),
 }
@@ -52,36 +51,33 @@ enum AttemptError {
     Status(StatusCode),
 }
 
-/// A question, to be sent as often as it takes.
+/// A request that can be retried.
 pub struct ServiceRequest {
-    /// Where to, below the service's URL: begins with a slash.
+    /// Path relative to the service's URL, starting with a slash.
     pub path: String,
-    /// Those that it needs.
     pub headers: HeaderMap,
-    /// JSON. It holds no key in plain text.
+    /// JSON. Never contains a plaintext key.
     pub body: Bytes,
 }
 
-/// What a service says.
 pub struct ServiceResponse {
-    /// Whether it is an error.
     pub status: StatusCode,
-    /// JSON.
+    /// JSON. Zeroised on drop, since it may contain a key.
     pub body: Zeroizing<Vec<u8>>,
 }
 
-/// Asks one service.
+/// A client for one key service.
 pub struct Client {
     url: String,
     pool: HttpClient,
     attempt_timeout: Duration,
     permits: Semaphore,
-    /// When all attempts had failed, and why.
+    /// The time and reason of the last request whose attempts all failed.
     last_failure: Mutex<Option<(Instant, String)>>,
 }
 
 impl Client {
-    /// One that asks there. It believes the certificates of the file, or those that the system does. Each attempt has so long.
+    /// Creates a client that trusts the certificates in `ca_file`, or else the system's.
     pub fn new(url: &str, ca_file: Option<&Path>, attempt_timeout: Duration) -> Result<Self, ClientError> {
         let url = url.trim_end_matches('/').to_owned();
         let is_url = |uri: &Uri| matches!(uri.scheme_str(), Some("http" | "https")) && uri.host().is_some();
@@ -98,12 +94,11 @@ impl Client {
         })
     }
 
-    /// Where it asks.
     pub fn url(&self) -> &str {
         &self.url
     }
 
-    /// Asks until there is an answer. One of its own errors (5xx) is none.
+    /// Sends a request, retrying on transport errors, timeouts, 429 and 5xx responses.
     pub async fn send(&self, call: &ServiceRequest) -> Result<ServiceResponse, KeyError> {
         if let Some((at, reason)) = &*self.last_failure.lock()
             && at.elapsed() < FAILURE_COOLDOWN

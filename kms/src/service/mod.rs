@@ -1,7 +1,6 @@
-//! Keys that others have: HashiCorp Vault or OpenBao, or an endpoint that speaks the API of AWS KMS. The gateway's configuration names them.
+//! External key services named in the gateway's configuration: HashiCorp Vault, OpenBao, or an endpoint with the AWS KMS API.
 //!
-//! A service makes a key and its wrapped form. That key wraps the data key of one object; or, where a bucket wants it so (`BucketKeyEnabled`), those
-//! of all objects that are stored with the same context within a few minutes, so that the service is asked once for them.
+//! A service generates a key and returns it in plain and wrapped form. That key wraps the data key of one object. With `BucketKeyEnabled`, it instead wraps those of all objects stored with the same context within a few minutes, which takes only one request to the service.
 
 mod aws;
 mod client;
@@ -29,75 +28,69 @@ use ttl_cache::{TtlCache, digest};
 use vault::Vault;
 use zeroize::Zeroizing;
 
-/// Stands for every key that nobody else has.
+/// Matches every key that neither the keyring nor another service has.
 pub const WILDCARD_KEY: &str = "*";
 
-/// A key service, as the gateway's configuration names it.
+/// The configuration of one key service.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ServiceConfig {
-    /// `http://` or `https://`, and where it is.
+    /// An `http://` or `https://` URL.
     pub url: String,
-    /// What it speaks.
     pub engine: EngineConfig,
-    /// Its keys, as requests name them; `*` for all that are not known otherwise.
+    /// The service's keys, as requests name them. `*` matches all keys not found elsewhere.
     pub keys: Vec<String>,
-    /// The one of them that wraps what names no key: SSE-S3, and SSE-KMS without an id.
+    /// The key used for SSE-S3, and for SSE-KMS without a key id.
     pub default_key: Option<String>,
-    /// Certificates that it may show or that lead to it, in PEM; else those that the system believes.
+    /// PEM file with the certificates to trust. Defaults to the system's.
     pub ca_file: Option<PathBuf>,
-    /// An attempt to ask it has so long.
+    /// Timeout of each request attempt.
     pub timeout: Duration,
-    /// Keys that it has unwrapped or made are kept in memory for so long.
+    /// How long generated and unwrapped keys are cached in memory.
     pub cache_ttl: Duration,
 }
 
-/// What a key service speaks.
+/// The API of a key service, and its credentials.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum EngineConfig {
     /// The transit engine of HashiCorp Vault or OpenBao.
     Vault {
-        /// Where it is mounted, such as `transit`.
+        /// The engine's mount path, such as `transit`.
         mount: String,
-        /// The namespace, where there are any.
+        /// The Vault namespace, if any.
         namespace: Option<String>,
-        /// The file with the token.
+        /// File that contains the Vault token.
         token_file: PathBuf,
     },
     /// The JSON API of AWS KMS.
     Aws {
-        /// Its region.
         region: String,
-        /// The file with the access key and its secret key.
+        /// File that contains the access key and secret key.
         credentials_file: PathBuf,
         /// The profile in that file; `default`, or the only one, if not set.
         profile: Option<String>,
     },
 }
 
-/// A configuration that cannot be meant.
+/// An invalid key service configuration.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum ServiceConfigError {
-    /// It cannot be asked there.
+    /// The URL or TLS configuration is invalid.
     #[error("kms: {0}")]
     Client(#[from] ClientError),
-    /// No path or header can have these names.
+    /// The mount or namespace is not valid in a path or header.
     #[error("kms: invalid `mount` or `namespace` for {0:?}")]
     InvalidMount(String),
-    /// It has no keys.
     #[error("kms: list the `keys` of {0:?}, or \"*\" for all keys not listed elsewhere")]
     NoKeys(String),
-    /// Nobody can say who has it.
     #[error("kms: the key {0:?} is listed by two services")]
     DuplicateKey(String),
-    /// It is not one of its keys.
     #[error("kms: the `default_key` {0:?} is not among the `keys` of its service")]
     UnlistedDefault(String),
-    /// There can be one.
     #[error("kms: only one service may have a `default_key`")]
     TwoDefaults,
 }
 
-/// A key and its wrapped form.
+/// A key in plain and wrapped form.
 #[derive(Clone)]
 struct GeneratedKey {
     key: DataKey,
@@ -109,21 +102,20 @@ enum Engine {
     Aws(Aws),
 }
 
-/// One key service.
 struct Service {
     keys: Vec<String>,
     default_key: Option<String>,
     engine: Engine,
     client: Client,
-    /// By wrapped form and context.
+    /// Unwrapped keys, by wrapped form and context.
     unwrapped: TtlCache<DataKey>,
-    /// By key and context, for buckets that share.
+    /// Keys shared by objects with `BucketKeyEnabled`, by key id and context.
     shared: TtlCache<GeneratedKey>,
 }
 
-/// A key, and the service that has it.
+/// A key, and the service that holds it.
 pub struct ServiceKey<'a> {
-    /// Its id, as the service knows it.
+    /// The key's id within the service.
     pub id: &'a str,
     service: &'a Service,
 }
@@ -133,7 +125,7 @@ pub struct ServiceKey<'a> {
 pub struct Services(Vec<Service>);
 
 impl Services {
-    /// By a configuration. They are asked when they are needed.
+    /// Validates the configurations. The services are not contacted until they are needed.
     pub fn new(configs: &[ServiceConfig]) -> Result<Self, ServiceConfigError> {
         let mut services: Vec<Service> = Vec::new();
         for config in configs {
@@ -157,7 +149,7 @@ impl Services {
         Ok(Self(services))
     }
 
-    /// Who has the key that a request names; `by_id` is what remains of an ARN.
+    /// Finds the service that lists a key, either by `key_name` or by `by_id`, the id extracted from an ARN.
     pub fn find<'a>(&'a self, key_name: &'a str, by_id: &'a str) -> Option<ServiceKey<'a>> {
         let held = |service: &'a Service| {
             let key =
@@ -167,20 +159,20 @@ impl Services {
         self.0.iter().find_map(held)
     }
 
-    /// Who may have a key that nobody else has.
+    /// Finds the service that lists the wildcard key.
     pub fn find_wildcard<'a>(&'a self, key_name: &'a str, by_id: &'a str) -> Option<ServiceKey<'a>> {
         let service = self.0.iter().find(|service| service.keys.iter().any(|key| key == WILDCARD_KEY))?;
-        // AWS KMS takes ARNs, and has keys of other accounts.
+        // Pass the full name to AWS KMS, which accepts ARNs, including those of other accounts.
         let id = if matches!(service.engine, Engine::Aws(_)) { key_name } else { by_id };
         Some(ServiceKey { id, service })
     }
 
-    /// Who has the key for what names none.
+    /// Returns the configured default key, if any.
     pub fn default_key(&self) -> Option<ServiceKey<'_>> {
         self.0.iter().find_map(|service| Some(ServiceKey { id: service.default_key.as_deref()?, service }))
     }
 
-    /// Asks each service for a key, and for what it has wrapped: how long that took, by its URL and key.
+    /// Generates and unwraps a test key with each listed key of each service. Returns the duration or error for each, labelled by URL and key.
     pub async fn check(&self) -> Vec<(String, Result<Duration, KeyError>)> {
         let mut responses = Vec::new();
         for service in &self.0 {
@@ -201,7 +193,7 @@ impl Services {
         responses
     }
 
-    /// Clears what was kept long enough.
+    /// Clears expired keys from the caches.
     pub fn sweep(&self) {
         for service in &self.0 {
             service.unwrapped.sweep();
@@ -233,7 +225,7 @@ impl Service {
 }
 
 impl ServiceKey<'_> {
-    /// Wraps a data key: by a key that the service makes for it, or that objects with the same context share.
+    /// Wraps a data key with a key generated by the service. With `is_shared`, reuses a cached key of the same context.
     pub async fn wrap(
         &self,
         key: &DataKey,
@@ -259,7 +251,7 @@ impl ServiceKey<'_> {
         Ok([WrappingKey::from_data_key(generated.key).wrap(key, associated_data), generated.wrapped].concat())
     }
 
-    /// The data key that was wrapped so.
+    /// Unwraps a data key that `wrap` produced.
     pub async fn unwrap(
         &self,
         wrapped: &[u8],
@@ -305,7 +297,7 @@ impl ServiceKey<'_> {
     }
 }
 
-/// What a service sent as Base64.
+/// Decodes Base64 from a service's response.
 fn decode_base64(text: &str) -> Result<Zeroizing<Vec<u8>>, KeyError> {
     let malformed = |_| KeyError::Unavailable("the key service's response is not valid Base64".to_owned());
     STANDARD.decode(text).map(Zeroizing::new).map_err(malformed)

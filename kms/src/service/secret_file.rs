@@ -1,4 +1,4 @@
-//! A file with what a key service knows us by. Others renew it (Vault's agent does), so it is read again.
+//! A credentials file for a key service. It is re-read periodically, because tools such as Vault Agent renew it.
 
 use super::super::KeyError;
 use parking_lot::Mutex;
@@ -7,27 +7,27 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use zeroize::Zeroizing;
 
-/// How long what was read counts as new.
+/// How long the file's contents are cached.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(10);
-/// Longer files are none.
+/// Maximum size of the file.
 const BYTES_MAX: usize = 64 << 10;
 
-/// A secret's text. It is never shown, and cleared when nobody holds it.
+/// A secret's text. Never logged, and zeroised when the last reference is dropped.
 pub type SecretText = Arc<Zeroizing<String>>;
 
-/// The file, and what it had when it was last read.
+/// A secret file and its cached contents.
 pub struct SecretFile {
     path: PathBuf,
     cached: Mutex<Option<(Instant, SecretText)>>,
 }
 
 impl SecretFile {
-    /// Not read yet.
+    /// Does not read the file yet.
     pub fn new(path: &Path) -> Self {
         Self { path: path.to_owned(), cached: Mutex::default() }
     }
 
-    /// What it has, as of a few seconds ago.
+    /// Returns the file's contents, which may be a few seconds stale.
     pub async fn text(&self) -> Result<SecretText, KeyError> {
         let cached = self.cached.lock().clone();
         match cached {
@@ -36,14 +36,14 @@ impl SecretFile {
         }
     }
 
-    /// What it has now, if that is not `known`.
+    /// Re-reads the file, and returns its contents if they differ from `known`.
     pub async fn reload_if_changed(&self, known: &SecretText) -> Option<SecretText> {
         self.read().await.ok().filter(|text| text != known)
     }
 
     async fn read(&self) -> Result<SecretText, KeyError> {
         let path = self.path.clone();
-        // The file may be on a network's folder that hangs.
+        // Read on a blocking thread, since the file may be on a hung network file system.
         let read = tokio::task::spawn_blocking(move || std::fs::read_to_string(path).map(Zeroizing::new));
         let display_path = self.path.display();
         let text = match read.await {

@@ -1,5 +1,4 @@
-//! Key services that answer, refuse, change their tokens and go away. They are stand-ins, which follow the documented APIs of Vault's transit engine
-//! and of AWS KMS; [`works_with_real_vault`] asks a real one, where there is a program `vault`.
+//! Tests of key service clients: success, rejection, token renewal and outages. They use a mock that follows the documented APIs of Vault's transit engine and of AWS KMS; [`works_with_real_vault`] uses a real server if `vault` is installed.
 
 use super::*;
 use crate::{EncryptionRequest, KeyManager};
@@ -30,10 +29,10 @@ use tokio_rustls::rustls::pki_types::PrivateKeyDer;
 
 const REGION: &str = "eu-test-1";
 
-/// What stands in for a key service.
+/// A mock of Vault and AWS KMS.
 struct MockKeyService {
     wrapping: WrappingKey,
-    /// `None`: it answers with 503.
+    /// The valid Vault token. If `None`, Vault requests get a 503.
     token: Mutex<Option<String>>,
     requests: Mutex<Vec<String>>,
 }
@@ -78,7 +77,7 @@ impl MockKeyService {
         let _ = http1::Builder::new().serve_connection(TokioIo::new(stream), service).await;
     }
 
-    /// A new key, in plain text and wrapped.
+    /// Generates a key, and returns it in Base64 and in wrapped form.
     fn generate(&self, context: &str) -> (String, Vec<u8>) {
         let key = DataKey::random();
         (STANDARD.encode(key.bytes()), self.wrapping.wrap(&key, context.as_bytes()))
@@ -158,7 +157,7 @@ fn vault(url: &str, token_file: &Path) -> ServiceConfig {
     }
 }
 
-/// As another gateway, which has cached nothing.
+/// Creates a key manager with empty caches, like another gateway.
 fn gateway(config: &ServiceConfig) -> KeyManager {
     let services = Services::new(std::slice::from_ref(config)).unwrap();
     KeyManager { services, ..KeyManager::default() }
@@ -346,7 +345,7 @@ async fn service_certificate_is_verified() {
     generate_key(&gateway(&trusting), &kms_request("orders", None, false)).await.unwrap();
 }
 
-/// A server that ends with the test.
+/// A child process that is killed on drop.
 struct Server(Child);
 
 impl Drop for Server {
@@ -368,7 +367,7 @@ async fn works_with_real_vault() {
         return eprintln!("SKIPPED: there is no program `vault`; the stand-in was asked");
     };
     let lines = BufReader::new(server.0.stdout.take().unwrap()).lines();
-    // Kept, so that the server can go on writing.
+    // Keep the pipe open, so that the server can continue to write.
     let mut lines = lines.map_while(Result::ok);
     assert!(lines.any(|line| line.contains("Development mode")), "vault did not start");
     let url = format!("http://127.0.0.1:{port}");

@@ -1,35 +1,35 @@
-//! Keys that a service has unwrapped or made, for a while: so many at most, and cleared from memory when their time is over.
+//! A bounded cache for keys that a key service has generated or unwrapped. Expired entries are cleared from memory.
 
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
-/// Most entries. With a cached key each, some MiB.
+/// Maximum number of entries: a few MiB in total.
 const ENTRIES_MAX: usize = 10_000;
 
-/// The digest of what an entry was asked for by.
+/// A cache key: the digest of the lookup's inputs.
 pub type Digest = [u8; 32];
 
-/// Entries that end by themselves.
+/// A cache whose entries expire after a fixed time.
 pub struct TtlCache<V> {
     entries: Mutex<HashMap<Digest, (Instant, V)>>,
     ttl: Duration,
 }
 
 impl<V: Clone> TtlCache<V> {
-    /// Each entry is there for so long.
+    /// Creates an empty cache. A zero `ttl` disables caching.
     pub fn new(ttl: Duration) -> Self {
         Self { entries: Mutex::default(), ttl }
     }
 
-    /// What is there under this name.
+    /// Returns the entry's value, unless it has expired.
     pub fn get(&self, name: &Digest) -> Option<V> {
         let entries = self.entries.lock();
         let (until, value) = entries.get(name)?;
         (Instant::now() < *until).then(|| value.clone())
     }
 
-    /// Adds one. Where there is no room, another one goes.
+    /// Inserts an entry. If the cache is full, evicts expired entries, or else an arbitrary one.
     pub fn put(&self, name: Digest, value: V) {
         if self.ttl.is_zero() {
             return;
@@ -47,14 +47,14 @@ impl<V: Clone> TtlCache<V> {
         entries.insert(name, (Instant::now() + self.ttl, value));
     }
 
-    /// Removes those whose time is over.
+    /// Removes expired entries.
     pub fn sweep(&self) {
         let now = Instant::now();
         self.entries.lock().retain(|_, (until, _)| now < *until);
     }
 }
 
-/// The digest of these parts, in this order.
+/// Hashes a sequence of length-prefixed parts.
 pub fn digest(parts: &[&[u8]]) -> Digest {
     let mut hasher = blake3::Hasher::new();
     for part in parts {

@@ -1,4 +1,4 @@
-//! The transit engine of HashiCorp Vault and of OpenBao: the key stays there, and wraps what we are given.
+//! Client for the transit engine of HashiCorp Vault and OpenBao. The wrapping key never leaves the engine.
 
 use super::super::KeyError;
 use super::client::{Client, ServiceRequest, ServiceResponse};
@@ -14,7 +14,7 @@ use std::borrow::Cow;
 use std::path::Path;
 use tenfour_encryption::DataKey;
 
-/// One engine.
+/// A mounted transit engine.
 pub struct Vault {
     mount: String,
     namespace: Option<HeaderValue>,
@@ -38,7 +38,7 @@ struct Data<'a> {
 }
 
 impl Vault {
-    /// The engine that is mounted there; `None`: no path or header can have these names.
+    /// Returns `None` if `mount` is not valid in a path, or `namespace` in a header.
     pub fn new(mount: &str, namespace: Option<&str>, token_file: &Path) -> Option<Self> {
         let mount = mount.trim_matches('/');
         format!("/v1/{mount}/")
@@ -49,7 +49,7 @@ impl Vault {
         Some(Self { mount: mount.to_owned(), namespace, token: SecretFile::new(token_file) })
     }
 
-    /// A new key, and what the engine makes of it.
+    /// Has the engine generate a key, and returns it in plain and wrapped form.
     pub async fn generate_data_key(
         &self,
         client: &Client,
@@ -65,7 +65,7 @@ impl Vault {
         })
     }
 
-    /// The key that the engine has wrapped.
+    /// Has the engine unwrap a key.
     pub async fn decrypt(
         &self,
         client: &Client,
@@ -79,7 +79,7 @@ impl Vault {
         parse_key(&decode_base64(&self.parse_response(&response, key)?.plaintext)?)
     }
 
-    /// A token that is refused may have been renewed a moment ago.
+    /// Sends a request. On a 403, retries once if the token file has been renewed.
     async fn call(
         &self,
         client: &Client,
@@ -87,7 +87,7 @@ impl Vault {
         key: &str,
         body: &str,
     ) -> Result<ServiceResponse, KeyError> {
-        // It becomes part of a path.
+        // Validate the key name, because it becomes part of the path.
         let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
         if key.is_empty() || !key.bytes().all(is_allowed) || key.starts_with('.') {
             return Err(KeyError::NoSuchKey(key.to_owned()));
@@ -148,7 +148,7 @@ impl Vault {
             {
                 KeyError::Damaged
             }
-            // An expired token is the gateway's own fault, and passes when the token is renewed.
+            // An expired token is the gateway's problem and clears on renewal, so it is reported as unavailable rather than denied.
             StatusCode::FORBIDDEN if !mentions("invalid token") => {
                 KeyError::Denied(format!("{}: {}", response.status, errors.trim()))
             }

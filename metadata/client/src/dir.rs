@@ -1,22 +1,21 @@
-//! Folders that a power cut does not take back.
+//! Crash-safe creation of directories.
 //!
-//! A folder's name is kept by the folder above it, and only a flush of that makes it durable. Without it the files inside, however often they
-//! were flushed, can be gone after a power cut, and an empty place looks like a new cluster's.
+//! A directory's entry is durable only after its parent has been synced. Otherwise a power failure can lose all files in it, however often they were synced, and the empty location would look like a new cluster.
 
 use std::fs::{self, File, Permissions};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
 
-/// Says which folder an error is about.
+/// Adds a directory's path to an error.
 pub fn with_path(dir: &Path) -> impl FnOnce(io::Error) -> io::Error + use<> {
     let path = dir.display().to_string();
     move |error| io::Error::new(error.kind(), format!("{path}: {error}"))
 }
 
-/// Creates a folder and those above it, as far as they are missing; all their names are durable when this returns. Blocks.
+/// Creates a directory and any missing ancestors, and makes all their entries durable. Blocking.
 ///
-/// Folders that were there are flushed too, up to the root of their file system: who made them may have been killed before it did.
+/// Existing ancestors are synced too, up to the root of the file system, because their creator may have crashed before syncing them.
 pub fn create(dir: &Path) -> io::Result<()> {
     fs::create_dir_all(dir).map_err(with_path(dir))?;
     let mut below = dir.canonicalize().map_err(with_path(dir))?;
@@ -27,7 +26,7 @@ pub fn create(dir: &Path) -> io::Result<()> {
         }
         match File::open(&parent) {
             Ok(opened) => opened.sync_all().map_err(with_path(&parent))?,
-            // It is another user's, who made what is in it.
+            // The parent belongs to another user, who also created its entries.
             Err(error) if error.kind() == ErrorKind::PermissionDenied => break,
             Err(error) => return Err(with_path(&parent)(error)),
         }
@@ -36,11 +35,10 @@ pub fn create(dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Creates a folder that only its owner may enter, whatever the modes of what is in it. One that is there becomes such a one, unless another user
-/// put it into a folder that is open to all: that is an error.
+/// Creates a directory with mode 0700, or restricts an existing one. Fails if it belongs to another user and its parent is world-writable.
 pub fn create_private(dir: &Path) -> io::Result<()> {
     fs::create_dir_all(dir).map_err(with_path(dir))?;
-    // Not what a link leads to: whoever made the link can change that.
+    // Check a symlink itself rather than its target, which the link's owner can change.
     let owner = dir.symlink_metadata().map_err(with_path(dir))?.uid();
     if owner != rustix::process::geteuid().as_raw()
         && is_in_world_writable_dir(dir).map_err(with_path(dir))?
@@ -55,16 +53,15 @@ pub fn create_private(dir: &Path) -> io::Result<()> {
     File::open(dir).and_then(|opened| opened.set_permissions(private)).map_err(with_path(dir))
 }
 
-/// Whether anybody could have put it where it is.
+/// Whether the parent of `dir` is world-writable.
 fn is_in_world_writable_dir(dir: &Path) -> io::Result<bool> {
     let parent = dir.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
     Ok(parent.metadata()?.mode() & 0o002 != 0)
 }
 
-/// Makes the names of a fjall database's keyspaces durable, before anything is put into them. Blocks.
+/// Syncs the directory entries of a fjall database's keyspaces. Call it before writing to them. Blocking.
 ///
-/// fjall 3 does not: after a power cut it takes a keyspace whose folder is missing for a deleted one, and leaves its rows out of what it
-/// recovers, without a word.
+/// fjall 3 does not do this. After a power failure it treats a keyspace with a missing directory as deleted, and silently omits its rows from recovery.
 pub fn sync_keyspaces(database: &Path) -> io::Result<()> {
     File::open(database.join("keyspaces"))?.sync_all()
 }
@@ -77,7 +74,7 @@ mod tests {
     #[test]
     fn foreign_directory_in_world_writable_parent_is_rejected() {
         if !rustix::process::geteuid().is_root() {
-            // Nobody else can make a folder another user's.
+            // Only root can change a directory's owner.
             return;
         }
         let parent = tempfile::tempdir().unwrap();
@@ -88,7 +85,7 @@ mod tests {
         symlink(&ours, &link).unwrap();
         for path in [&theirs, &link] {
             lchown(path, Some(65534), None).unwrap();
-            // It was put there by whoever the folder above belongs to.
+            // Accepted, because only the parent's owner could have created it.
             create_private(path).unwrap();
         }
         fs::set_permissions(parent.path(), Permissions::from_mode(0o1777)).unwrap();

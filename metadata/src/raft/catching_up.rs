@@ -1,7 +1,6 @@
-//! Replicas that were sent a snapshot and catch up with what came after it: the leader's log keeps that for them.
+//! Retains the leader's log for replicas that are catching up after a snapshot.
 //!
-//! openraft keeps no more than the entries that are just under way. A large snapshot takes minutes, and if the log were purged past it meanwhile, the
-//! replica would need the next one as soon as it has this one, for as long as the cluster is busy.
+//! openraft retains only the entries in flight. A large snapshot takes minutes. If the log were purged past it meanwhile, the replica would need another snapshot as soon as it finished, for as long as the cluster stayed busy.
 
 use crate::raft_types::LogId;
 use parking_lot::Mutex;
@@ -9,27 +8,27 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
 use tenfour_types::Scaled;
 
-/// Lag at which a replica has caught up, entries.
+/// A replica that lags by at most this many entries has caught up.
 pub(super) const LAG_ENTRIES: u64 = 100;
-/// A replica that has its snapshot and takes nothing more for so long is gone: nothing is kept for it.
+/// The log is no longer retained for a replica that has its snapshot but makes no progress for this long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
-/// A snapshot that broke off goes on within this, or there is a newer one.
+/// An interrupted snapshot can be resumed within this time. Afterwards a newer one is sent.
 pub(crate) const RESUME_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// So many bytes of a log are kept for them, and no more than the disk has free besides; who needs more than these gets another snapshot.
+/// Maximum bytes of log retained for these replicas, further limited by free disk space. A replica that needs more gets another snapshot.
 const RETAINED_BYTES_MAX: u64 = 4 << 30;
 
-/// The replicas, by id. Shared by a group's core and its network.
+/// Progress of the replicas that are catching up, by id. Shared by a group's core and its network.
 #[derive(Default)]
 pub(crate) struct CatchUpTracker(Mutex<BTreeMap<u64, CatchUpProgress>>);
 
-/// How far a replica is that was sent a snapshot.
+/// Progress of a replica that was sent a snapshot.
 struct CatchUpProgress {
     /// The index of the last entry in the snapshot.
     snapshot: u64,
-    /// The last entry that it was seen to have, and since when.
+    /// The replica's matched index, and when it last changed.
     matched: (u64, Instant),
-    /// Since when nothing more of the snapshot is sent, although not all of it was.
+    /// When the snapshot transfer was interrupted, if it was.
     interrupted_at: Option<Instant>,
 }
 
@@ -41,15 +40,14 @@ impl CatchUpTracker {
         );
     }
 
-    /// The snapshot, if one was begun, did not arrive. It may go on.
+    /// Records that the replica's snapshot transfer, if any, was interrupted. It may resume.
     pub(super) fn mark_interrupted(&self, replica: u64, now: Instant) {
         if let Some(progress) = self.0.lock().get_mut(&replica) {
             progress.interrupted_at.get_or_insert(now);
         }
     }
 
-    /// Up to which index all of them have the log; `None` when nobody is catching up. `matching` is what the leader knows of its members, and empty
-    /// for who does not lead; `last` is the end of its log. Who needs entries below `retained_from` needs another snapshot, and counts no more.
+    /// Returns the lowest index that a catching-up replica has, or `None` if there is no such replica. `matching` is the leader's replication progress, and is empty on other replicas; `last` is the end of its log. Replicas that need entries below `retained_from` are dropped, and need another snapshot.
     pub(super) fn min_matched(
         &self,
         matching: &BTreeMap<u64, Option<LogId>>,
@@ -83,21 +81,21 @@ impl CatchUpTracker {
     }
 }
 
-/// From which entry on the log can be kept for others, as exactly as it is looked at.
+/// Tracks the oldest log index that can be retained, at the granularity of checkpoints.
 #[derive(Default)]
 pub(super) struct LogRetention {
-    /// Ends of the log, and how many bytes had been appended then.
+    /// Log index and total bytes appended, at each checkpoint.
     ends: VecDeque<(u64, u64)>,
     from: u64,
 }
 
 impl LogRetention {
-    /// Notes where the log ends now.
+    /// Records the current end of the log.
     pub(super) fn record(&mut self, last: u64, appended: u64) {
         self.ends.push_back((last, appended));
     }
 
-    /// `free_disk`: bytes that the disk has free. The log takes no more of it than is left for everything else.
+    /// Returns the oldest index to retain. The retained log is limited to `free_disk` bytes, so that it never takes more space than remains for everything else.
     pub(super) fn retained_from(&mut self, appended: u64, free_disk: u64) -> u64 {
         let bytes_max = free_disk.min(RETAINED_BYTES_MAX);
         while let Some((end, then)) = self.ends.front()

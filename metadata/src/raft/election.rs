@@ -1,9 +1,6 @@
-//! Elections that nobody has to wait for twice.
+//! Triggers elections to avoid openraft's extra election delays.
 //!
-//! openraft 0.9 makes a replica wait two seconds more for its next election when another had a longer log than it, and remembers that also while it
-//! follows the next leader. And of two that are left, the one with the shorter log cannot be elected, but if its id is greater its vote refuses the other's.
-//! So after a second loss there was no leader for four to six seconds, where two are the rule. Here a replica stands when it is overdue, whatever was
-//! before, and soon again when it was refused by a vote that cannot win.
+//! openraft 0.9 delays a replica's next election by two seconds if another replica had a longer log, and keeps that penalty while it follows the next leader. Also, of two survivors, the one with the shorter log cannot win, but its vote blocks the other's if its id is greater. A second failure would thus leave no leader for four to six seconds instead of two. Here a replica campaigns whenever it is overdue, and retries soon after being blocked by a vote that cannot win.
 
 use crate::raft::network::GroupLiveness;
 use crate::raft::timing::RaftTiming;
@@ -14,13 +11,12 @@ use std::sync::Arc;
 use tenfour_types::Scaled;
 use tokio::sync::Notify;
 
-/// Who leads. A leader that has left the group goes on to name itself.
+/// Returns the current leader. Ignores a former leader that has left the group but still reports itself.
 pub(super) fn leader(metrics: &RaftServerMetrics<u64, Replica>) -> Option<u64> {
     metrics.current_leader.filter(|leader| *leader != metrics.id || metrics.state == ServerState::Leader)
 }
 
-/// Whether a replica has come back to a group that it had left at this index of the log. What it had acknowledged until then it has forgotten, but for its vote;
-/// so it neither votes for others nor stands until its own log has the later entry that made it a member again, and with it all before.
+/// Whether a replica that left the group at log index `left_at` has rejoined. It has forgotten everything that it acknowledged except its vote, so it must not vote or campaign until its log has the later entry that re-added it, and thus all earlier ones.
 pub(super) fn has_rejoined(raft: &Raft, left_at: u64) -> bool {
     let metrics = raft.metrics();
     let metrics = metrics.borrow();
@@ -28,7 +24,7 @@ pub(super) fn has_rejoined(raft: &Raft, left_at: u64) -> bool {
     is_later && metrics.membership_config.membership().get_node(&metrics.id).is_some()
 }
 
-/// Stands for election when this replica was outvoted or is overdue, until the group ends.
+/// Starts an election whenever this replica is outvoted or overdue. Runs until the group stops.
 pub(super) async fn run_elections(
     raft: Raft,
     timing: RaftTiming,
@@ -40,7 +36,7 @@ pub(super) async fn run_elections(
     loop {
         let was_outvoted = tokio::time::timeout(heartbeat, outvoted.notified()).await.is_ok();
         if was_outvoted {
-            // Others may have elected one of the two meanwhile, who is heard of at once.
+            // The others may have elected one of the two meanwhile; if so, its heartbeat arrives promptly.
             tokio::time::sleep(heartbeat / 2).await;
         }
         if liveness.failure().is_some() {
@@ -65,7 +61,7 @@ pub(super) async fn run_elections(
         if leader_silence.is_some_and(|silence| !liveness.is_overdue(silence)) {
             continue;
         }
-        // openraft's own clock stood still while heartbeats came together, but for what else the leader sent.
+        // Combined heartbeats do not update openraft's own timer; only the leader's other messages do.
         liveness.reset();
         let Ok(last_heard) = raft.with_raft_state(RaftState::vote_last_modified).await else { return };
         let silence = last_heard.map(|last_heard| last_heard.elapsed()).unwrap_or_default();

@@ -1,7 +1,6 @@
-//! One Raft group in this process: its core, its queues of commands and reads, its checkpoints.
+//! One Raft group in this process: its core, its command and read queues, and its checkpoints.
 //!
-//! Alone a command waits for nobody; what waits while another is under way shares the next entry or the next round. The queues
-//! are bounded, and what does not fit is refused at once. A reply goes straight into the connection that asked.
+//! A lone command is proposed immediately. Commands and reads that arrive while another is in flight share the next entry or confirmation round. The queues are bounded, and overflow is rejected at once. Replies are written directly to the requesting connection.
 
 use crate::raft::catching_up::{LAG_ENTRIES, LogRetention};
 use crate::raft::election::{self, has_rejoined, leader};
@@ -29,11 +28,11 @@ use tenfour_types::{MetaGroupId, Scaled};
 use tokio::sync::{Mutex, mpsc, oneshot};
 use tokio::task::JoinHandle;
 
-/// Commands, and as many reads, that wait at a group; more are refused as busy.
+/// Capacity of each of the command and read queues. Further requests are rejected as busy.
 const QUEUE_MAX: usize = 4096;
-/// The log is checkpointed and purged when so many entries came since.
+/// Number of log entries that triggers a checkpoint and purge.
 const CHECKPOINT_ENTRIES: u64 = 20_000;
-/// The log is checkpointed and purged when so many bytes came since.
+/// Number of log bytes that triggers a checkpoint and purge.
 const CHECKPOINT_BYTES: u64 = 64 << 20;
 const ENTRIES_PER_MESSAGE: u64 = 512;
 
@@ -59,7 +58,7 @@ pub(crate) struct GroupConfig {
     pub(crate) replica: u64,
     pub(crate) timing: RaftTiming,
     pub(crate) log_retained_entries: u64,
-    /// Of all groups of the process.
+    /// Shared by all groups of the process.
     pub(crate) log_archive_bytes: u64,
     pub(crate) log: LogStore,
     pub(crate) machine: StateMachine,
@@ -67,7 +66,6 @@ pub(crate) struct GroupConfig {
     pub(crate) cluster_query_handler: ClusterQueryHandler,
 }
 
-/// One group.
 pub(crate) struct Group {
     pub(crate) id: MetaGroupId,
     pub(crate) raft: Raft,
@@ -81,10 +79,10 @@ pub(crate) struct Group {
     reads: mpsc::Sender<(ReadQuery, ReadReply)>,
     commit_latency: Arc<Histogram>,
     tasks: Vec<JoinHandle<()>>,
-    /// A leader of which no majority has heard for so long may have been replaced.
+    /// A leader without a quorum acknowledgement for this long may have been replaced.
     quorum_timeout: Duration,
     last_checkpoint: Mutex<LastCheckpoint>,
-    /// It takes nothing from peers, because it is about to go.
+    /// Set when the group is about to be removed. It then accepts nothing from peers.
     is_paused: AtomicBool,
 }
 
@@ -159,7 +157,7 @@ impl Group {
         })
     }
 
-    /// Takes an encoded envelope; its outcome is sent when it is decided. Never waits.
+    /// Queues an encoded envelope without waiting. The outcome is sent to `reply`.
     pub(crate) fn commit(&self, envelope: Bytes, reply: ReplyTo) {
         let rejected = if envelope.len() > ENVELOPE_BYTES_MAX {
             Some((
@@ -180,14 +178,14 @@ impl Group {
         }
     }
 
-    /// [`Group::commit`], with the outcome here.
+    /// Like [`Group::commit`], but returns the outcome.
     pub(crate) async fn commit_local(&self, envelope: Bytes) -> Outcome {
         let (sender, outcome) = oneshot::channel();
         self.commit(envelope, ReplyTo::Local(sender));
         outcome.await.unwrap_or(Err(RequestError::OutcomeUnknown))
     }
 
-    /// Takes a read; it is answered when it is certain to see everything acknowledged before. Never waits.
+    /// Queues a linearizable read without waiting. The response is sent to `reply`.
     pub(crate) fn read(&self, query: ReadQuery, reply: ReadReply) {
         if let Err(error) = self.reads.try_send((query, reply)) {
             let ReadReply { outbox, id, .. } = error.into_inner().1;
@@ -206,7 +204,7 @@ impl Group {
         self.raft.metrics().borrow().membership_config.membership().get_node(&id).cloned()
     }
 
-    /// Whether this replica leads and a majority has followed it lately: openraft lets a leader lead on that is cut off.
+    /// Whether this replica is the leader and a majority has acknowledged it recently. openraft lets a partitioned leader remain leader.
     pub(crate) fn has_quorum(&self) -> bool {
         self.liveness.has_quorum(self.quorum_timeout).unwrap_or_else(|| {
             let silent_ms = self.raft.metrics().borrow().millis_since_quorum_ack;
@@ -219,7 +217,7 @@ impl Group {
         if let Some(rejection) = self.liveness.lease_rejection() {
             return Ok(rejection);
         }
-        // A peer's survey asks for no real vote, and must learn where this replica's own log ends.
+        // A peer's survey is not a real vote request, and must learn where this replica's own log ends.
         if request.vote != Vote::default()
             && let Some(rejection) = self.network.vote_guard.rejection(&request, self.stored_vote())
         {
@@ -242,8 +240,7 @@ impl Group {
         self.raft.append_entries(request).await.map_err(|error| GroupError::Raft(error.into()))
     }
 
-    /// The last applied entry, if a current leader has an entry of a later term at or before its index. Raft rules that out unless voters forgot what they
-    /// acknowledged; openraft would follow that leader, and the tables of the replicas would differ from then on.
+    /// Returns the last applied entry if a current leader has an entry of a later term at or before its index. Raft rules that out unless voters lost acknowledged entries. openraft would follow such a leader, and the replicas' tables would diverge.
     fn conflicting_applied_entry(&self, request: &AppendEntriesRequest<TypeConfig>) -> Option<LogId> {
         let applied = self.raft.data_metrics().borrow().last_applied?;
         let mut ids = request.prev_log_id.into_iter().chain(request.entries.iter().map(|entry| entry.log_id));
@@ -255,22 +252,21 @@ impl Group {
         self.log.vote().lock().unwrap_or_default()
     }
 
-    /// Whether this replica may vote: one that has come back to a group that it had left knows first what it had acknowledged then.
+    /// Whether this replica may vote. After rejoining a group, it must first recover what it had acknowledged before it left.
     pub(crate) fn may_vote(&self) -> bool {
         self.log.left_at().is_none_or(|left| has_rejoined(&self.raft, left))
     }
 
-    /// Whether it takes nothing from peers.
     pub(crate) fn is_paused(&self) -> bool {
         self.is_paused.load(Ordering::Acquire)
     }
 
-    /// Has it take nothing from peers, or go on.
+    /// Stops or resumes accepting messages from peers.
     pub(crate) fn set_paused(&self, is_paused: bool) {
         self.is_paused.store(is_paused, Ordering::Release);
     }
 
-    /// Whether this replica follows who leads by this vote.
+    /// Whether this replica follows the leader with this vote.
     pub(crate) fn follows(&self, leader: Vote) -> bool {
         self.liveness.follows(leader)
     }
@@ -280,29 +276,29 @@ impl Group {
         &self.liveness
     }
 
-    /// How long its commands took until a majority had them, while this replica led.
+    /// Returns the commit latencies recorded while this replica was the leader.
     pub(crate) fn commit_latency(&self) -> HistogramSnapshot {
         self.commit_latency.snapshot()
     }
 
-    /// How long the logs of all groups of this process take to be written and flushed.
+    /// Returns the log write and flush latencies of all groups in this process.
     pub(crate) fn log_flush_latency(&self) -> HistogramSnapshot {
         self.log.flush_latency()
     }
 
-    /// What the replica's disk has room for; as much as there can be when nobody knows.
+    /// Returns the free space on the replica's disk, or the maximum value if it is unknown.
     pub(crate) fn free_disk_bytes(&self) -> u64 {
         self.log.free_disk_bytes()
     }
 
-    /// Why the group cannot go on in this process, once that is so.
+    /// Returns the error that has stopped the group in this process, if any.
     pub(crate) fn fatal_error(&self) -> Option<String> {
-        // It is to end.
+        // A paused group is expected to stop.
         if self.is_paused() {
             return None;
         }
         let failed = self.liveness.failure();
-        // Tasks end with the group, or by a panic.
+        // Tasks exit only when the group stops, or on a panic.
         let has_ended =
             || self.tasks.iter().any(JoinHandle::is_finished) && !is_planted(Bug::DeadCoreIgnored);
         let ended = || has_ended().then(|| "a task exited unexpectedly".to_owned());
@@ -314,7 +310,7 @@ impl Group {
         self.raft.external_request(|_| panic!("{RAFT_PANIC_FILE}"));
     }
 
-    /// Makes the table durable when enough has come since, and purges the log below it, but for what comes behind the entry `needed`.
+    /// Checkpoints the table if enough has been appended, and purges the log below the checkpoint. Entries after `needed` are kept.
     pub(crate) async fn checkpoint_if_due(&self, needed: Option<u64>) {
         let mut checkpoint = self.last_checkpoint.lock().await;
         let (applied, last_checkpoint) = {
@@ -332,7 +328,7 @@ impl Group {
         self.purge(bytes, &mut checkpoint, needed).await;
     }
 
-    /// Lets go of the log below the last checkpoint, but for its newest entries and what replicas need that catch up.
+    /// Purges the log below the last checkpoint, except for the newest entries and those that catching-up replicas need.
     async fn purge(&self, bytes: u64, checkpoint: &mut LastCheckpoint, needed: Option<u64>) {
         let (purged, upto, min_matched) = {
             let metrics = self.raft.metrics();
@@ -345,8 +341,7 @@ impl Group {
             let min_matched =
                 self.network.catching_up.min_matched(members, last, retained_from, Instant::now());
             self.archive.pin_from(min_matched);
-            // Who needs what the archive has is served from there, and sled's file would never shrink again.
-            // With its last entry, behind which the others are sent.
+            // Do not retain the log for replicas that the archive can serve, because sled's file never shrinks. The archive must also have the replica's last entry, which precedes those sent.
             let min_matched = min_matched.filter(|min_matched| !self.archive.covers(*min_matched));
             (
                 index(metrics.purged),
@@ -376,13 +371,13 @@ impl Group {
 }
 
 impl Drop for Group {
-    /// They hold the core, which would go on.
+    /// The tasks hold handles to the core, which would otherwise keep running.
     fn drop(&mut self) {
         self.abort_tasks();
     }
 }
 
-/// What the last checkpoint covered.
+/// Log position of the last checkpoint.
 #[derive(Default)]
 struct LastCheckpoint {
     applied: u64,
@@ -406,7 +401,7 @@ fn raft_config(
         max_payload_entries: ENTRIES_PER_MESSAGE,
         replication_lag_threshold: LAG_ENTRIES,
         snapshot_policy: SnapshotPolicy::Never,
-        // Purged by `Group::purge` alone.
+        // Only `Group::purge` purges the log.
         max_in_snapshot_log_to_keep: u64::MAX,
         ..Config::default()
     }

@@ -1,8 +1,6 @@
-//! A group's state machine as openraft sees it: entries go through the pure `apply` into a table, with their log id.
+//! A group's state machine for openraft. The pure `apply` function writes entries into a table, together with their log id.
 //!
-//! The table is written without a flush; it is made durable by a checkpoint before openraft may purge the log up to it, and
-//! what comes after is replayed from the log. So a "built snapshot" is a checkpoint and costs no copy; bytes are streamed
-//! only when a replica needs them, from a frozen view. All of it runs on threads that may block.
+//! Table writes are not flushed. A checkpoint makes them durable before openraft may purge the log, and later entries are replayed from the log. Building a snapshot is therefore a checkpoint, with no copy; data is streamed from a frozen view only when a replica needs it. All of this runs on blocking threads.
 
 use crate::raft::tables::{APPLIED, MEMBERSHIP, Tables, raft_row};
 use crate::raft_types::{
@@ -20,21 +18,21 @@ use std::sync::Arc;
 use tenfour_types::MetaGroupId;
 use tokio::sync::watch;
 
-/// A group's state machine. A clone is the same machine.
+/// A group's state machine. Clones share state.
 #[derive(Clone)]
 pub(crate) struct StateMachine {
     group: MetaGroupId,
     tables: Arc<Tables>,
-    /// Where the file of an arriving snapshot is made.
+    /// Path of the file for an incoming snapshot.
     incoming: PathBuf,
     /// The index of the last applied entry.
     applied: Arc<watch::Sender<u64>>,
-    /// Where entries go that are applied.
+    /// Archive for applied entries.
     archive: Option<GroupArchive>,
 }
 
 impl StateMachine {
-    /// Over tables just opened. Blocks; what they hold is durable when this returns, for openraft purges the log by it.
+    /// Wraps newly opened tables. Blocks until their contents are durable, because openraft purges the log based on them.
     pub(crate) fn open(group: MetaGroupId, tables: Tables, dir: &Path) -> Result<Self, TableError> {
         if matches!(tables, Tables::Index(_))
             && tables.read(|table| raft_row::<LogId>(table, APPLIED))?.is_none()
@@ -47,7 +45,7 @@ impl StateMachine {
             tables.commit(changes)?;
         }
         tables.checkpoint()?;
-        // All that openraft reads before it starts: where that is damaged, it is known now.
+        // Read everything that openraft needs at startup, to detect damage now.
         tables.read(|table| raft_row::<StoredMembership>(table, MEMBERSHIP))?;
         let applied = tables.read(|table| raft_row::<LogId>(table, APPLIED))?;
         let applied = watch::Sender::new(applied.map_or(0, |log_id| log_id.index));
@@ -55,7 +53,7 @@ impl StateMachine {
         Ok(Self { group, tables: Arc::new(tables), incoming, applied: Arc::new(applied), archive: None })
     }
 
-    /// The same machine, which archives what it applies.
+    /// Enables archiving of applied entries.
     pub(crate) fn with_archive(self, archive: GroupArchive) -> Self {
         Self { archive: Some(archive), ..self }
     }
@@ -71,27 +69,26 @@ impl StateMachine {
         })
     }
 
-    /// The index of the last applied entry, and the digest of all rows as they were then: the same on every replica. Blocks; it reads
-    /// everything, from a frozen view.
+    /// Returns the last applied index and the digest of all rows at that index, which is the same on every replica. Blocks while it scans a frozen view.
     pub(crate) fn digest(&self) -> Result<(u64, [u8; 16]), TableError> {
         let table = self.tables.freeze()?;
         let applied = raft_row::<LogId>(&*table, APPLIED)?;
         Ok((applied.map_or(0, |log_id| log_id.index), digest(&*table)?))
     }
 
-    /// A view that stays as it is, and the index of the last entry applied to it. Blocks.
+    /// Returns an immutable view and its last applied index. Blocks.
     pub(crate) fn freeze(&self) -> Result<(Box<dyn Table + Send>, u64), TableError> {
         let table = self.tables.freeze()?;
         let applied = raft_row::<LogId>(&*table, APPLIED)?;
         Ok((table, applied.map_or(0, |log_id| log_id.index)))
     }
 
-    /// Its tables, to be closed by who lets go of them last.
+    /// Returns the tables, which are closed when the last reference is dropped.
     pub(crate) fn tables(&self) -> Arc<Tables> {
         Arc::clone(&self.tables)
     }
 
-    /// Tells the index of the last applied entry, whenever it changes.
+    /// Subscribes to the index of the last applied entry.
     pub(crate) fn applied(&self) -> watch::Receiver<u64> {
         self.applied.subscribe()
     }
@@ -101,13 +98,13 @@ impl StateMachine {
         self.tables.read(|table| raft_row(table, APPLIED))
     }
 
-    /// Whether others vote in the group, who may answer where this replica cannot. Blocks.
+    /// Whether the group has other voters, which may respond when this replica cannot. Blocks.
     pub(crate) fn has_other_voters(&self) -> bool {
         let membership = self.tables.read(|table| raft_row::<StoredMembership>(table, MEMBERSHIP));
         membership.is_ok_and(|known| known.is_some_and(|known| known.voter_ids().count() > 1))
     }
 
-    /// A file for an arriving snapshot. Blocks.
+    /// Creates the file for an incoming snapshot. Blocks.
     pub(crate) fn create_snapshot_file(&self) -> std::io::Result<SnapshotStream> {
         SnapshotStream::incoming(&self.incoming)
     }
@@ -124,7 +121,7 @@ impl StateMachine {
         Ok(replies)
     }
 
-    /// A frozen view of the tables as a snapshot, not read yet.
+    /// Wraps a frozen view of the tables as a snapshot, without reading it yet.
     fn frozen_snapshot(&self) -> Result<Snapshot<TypeConfig>, TableError> {
         let table = self.tables.freeze()?;
         let last_log_id: Option<LogId> = raft_row(&*table, APPLIED)?;
@@ -139,7 +136,7 @@ impl StateMachine {
         Ok(Some(self.frozen_snapshot()?).filter(|snapshot| snapshot.meta.last_log_id.is_some()))
     }
 
-    /// Openraft purges the log up to what this returns, so it is durable then.
+    /// openraft purges the log up to the returned snapshot, so it must be durable.
     fn build(&self) -> Result<Snapshot<TypeConfig>, TableError> {
         let frozen_snapshot = self.frozen_snapshot()?;
         self.tables.checkpoint()?;

@@ -1,8 +1,6 @@
-//! The Raft groups: openraft 0.9, one instance per group in each replica process.
+//! The Raft groups: one openraft 0.9 instance per group in each replica process.
 //!
-//! A group collects the commands that wait while its last entry is under way and proposes them as one entry; reads that wait
-//! share one round of leadership confirmation (`ReadIndex`) and are answered from the local table. But for elections
-//! nothing here is decided by a clock, and nothing here knows what a command means.
+//! A group batches the commands that arrive while its last entry is in flight into one entry. Waiting reads share one round of leadership confirmation (`ReadIndex`), and are served from the local table. Only elections depend on clocks, and commands are opaque to this module.
 
 mod catching_up;
 mod election;

@@ -1,7 +1,6 @@
-//! openraft's network over the metadata service's TCP: the connections to each peer process are shared by all groups.
+//! openraft's network over the metadata service's TCP transport. All groups share the connections to each peer process.
 //!
-//! A peer is taken for a member only in the very life of its store that the membership names. Addresses come from the
-//! process's own configuration where it names the peer, else from the membership, so that a replica can move.
+//! A peer is accepted as a member only with the store incarnation recorded in the membership. Its address comes from this process's configuration if listed there, and otherwise from the membership, so that a replica can move.
 
 mod append;
 mod catch_up;
@@ -39,10 +38,10 @@ use tokio::sync::Notify;
 use transfers::Transfers;
 use vote_guard::VoteGuard;
 
-/// An unreachable peer is tried again after this.
+/// Delay before retrying an unreachable peer.
 const BACKOFF: Duration = Duration::from_millis(150);
 
-/// By id and address, with the life of the replica's store.
+/// Maps a replica's id and address to its store incarnation and connections.
 type PeerMap = BTreeMap<(u64, HostPort), (u128, Arc<Peer>)>;
 
 /// The connections to one replica, shared by all groups.
@@ -81,7 +80,7 @@ impl PeerLinks {
     }
 
     fn peer(&self, id: u64, replica: &Replica) -> Result<Arc<Peer>, InvalidAddress> {
-        // Groups may name different addresses for a while. Where one is configured, one connection serves all of them.
+        // Groups may temporarily record different addresses. A configured address lets one connection serve them all.
         let address: HostPort = match self.configured.get(&id) {
             Some(address) => address.clone(),
             None => replica.address.parse().map_err(|_| InvalidAddress(replica.address.clone()))?,
@@ -99,29 +98,29 @@ impl PeerLinks {
         Ok(peer)
     }
 
-    /// Ends all connections.
+    /// Closes all connections.
     pub(crate) fn close(&self) {
         self.transfers.close();
         self.peers.lock().clear();
     }
 }
 
-/// Makes openraft's clients for one group.
+/// Creates openraft's network clients for one group.
 pub(crate) struct NetworkFactory(Arc<GroupNetwork>);
 
-/// What all clients of a group use.
+/// State shared by a group's clients.
 pub(super) struct GroupNetwork {
     group: u16,
     links: Arc<PeerLinks>,
-    /// Told when this replica should stand for election again.
+    /// Notified when this replica should campaign again.
     pub(super) outvoted: Arc<Notify>,
-    /// Told who is sent a snapshot.
+    /// Tracks the replicas that were sent a snapshot.
     pub(super) catching_up: CatchUpTracker,
     pub(super) supervisor: Supervisor,
     pub(super) vote_guard: VoteGuard,
-    /// This replica's vote, as it is on the disk.
+    /// This replica's persisted vote.
     vote: Arc<Mutex<Option<Vote>>>,
-    /// What replicas are sent that were away.
+    /// Source of entries for lagging replicas.
     log: LogStore,
     archive: GroupArchive,
 }
@@ -156,7 +155,7 @@ impl RaftNetworkFactory<TypeConfig> for NetworkFactory {
     }
 }
 
-/// Talks to one peer about one group.
+/// The network client for one peer of one group.
 pub(crate) struct Client {
     peer: u64,
     connections: Result<Arc<Peer>, InvalidAddress>,
@@ -166,7 +165,7 @@ pub(crate) struct Client {
     acknowledged: Option<LogId>,
 }
 
-/// What a snapshot's sender says first.
+/// The first message of a snapshot transfer.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct SnapshotBegin {
     pub(crate) vote: Vote,
@@ -225,7 +224,7 @@ impl Client {
         }
     }
 
-    /// openraft lets what a replaced leader has begun to send go on, from a log that is another's by now.
+    /// Fails if this replica has been deposed. openraft would otherwise continue its sends, from a log that the new leader may have changed.
     fn ensure_leader(&self, vote: Vote) -> Result<(), CallError> {
         let is_replaced = self.shared.vote.lock().is_some_and(|newer| newer > vote);
         if is_replaced { Err(CallError::Deposed) } else { Ok(()) }
@@ -238,7 +237,7 @@ impl Client {
         encode: impl FnOnce(&mut Vec<u8>) -> io::Result<()>,
     ) -> Result<A, CallError> {
         let link = self.link()?;
-        // openraft gives up what takes longer than this, and says so in words of its own, several times a second.
+        // openraft drops the call after `timeout`, and logs that several times a second. Use our rate-limited message instead.
         let _timeout_logger = TimeoutLogger::new(link.address(), timeout);
         self.call_on(&*link.connection().await?, timeout, kind, encode).await
     }
@@ -261,7 +260,7 @@ fn response<A: serde::de::DeserializeOwned>(frame: &Frame) -> Result<A, CallErro
     }
 }
 
-/// Tells of a peer that has not answered when it is dropped too late.
+/// Logs a timeout if it is dropped after its deadline.
 struct TimeoutLogger {
     address: HostPort,
     deadline: Instant,
@@ -291,7 +290,7 @@ fn encode<T: Serialize>(value: &T) -> impl FnOnce(&mut Vec<u8>) -> io::Result<()
     move |out| postcard::to_io(value, out).map(drop).map_err(|_| io::ErrorKind::InvalidInput.into())
 }
 
-/// Whether a candidate was refused for nothing but the vote of a replica with a shorter log.
+/// Whether a candidate was rejected only because of the vote of a replica with a shorter log.
 fn is_outvoted(request: &VoteRequest<u64>, response: &VoteResponse<u64>) -> bool {
     !response.vote_granted
         && !response.vote.committed
@@ -410,7 +409,7 @@ mod tests {
         Identity::new(ClusterKey::from_bytes([7; 32]), hello)
     }
 
-    /// Of group 1, whose log is empty.
+    /// Returns the network of group 1, with an empty log.
     fn shared(dir: &Path) -> Arc<GroupNetwork> {
         let database = Arc::new(Database::open(&dir.join("log")).unwrap());
         let loaded = database.load().unwrap().remove(&1).unwrap_or_default();
@@ -434,7 +433,7 @@ mod tests {
         ReplicaStatus { replica: 2, groups: vec![group] }
     }
 
-    /// What has come of a snapshot.
+    /// The part of a snapshot that the mock has received.
     #[derive(Default)]
     struct ReceivedSnapshot {
         started: usize,
@@ -443,7 +442,7 @@ mod tests {
         is_installed: bool,
     }
 
-    /// A replica that takes a snapshot of 30 bytes. Its connection breaks once, before the third chunk counts.
+    /// A mock replica that receives a 30-byte snapshot. It drops the connection once, instead of storing the third chunk.
     async fn mock_snapshot_receiver(listener: TcpListener, received: Arc<Mutex<ReceivedSnapshot>>) {
         while let Ok((mut stream, _)) = listener.accept().await {
             let (identity, received) = (identity(), Arc::clone(&received));
@@ -518,7 +517,7 @@ mod tests {
         replica.abort();
     }
 
-    /// A replica that answers no heartbeats, and has installed a snapshot when it is connected to for the third time.
+    /// A mock replica that ignores heartbeats, and finishes installing a snapshot only after its third connection.
     async fn mock_unresponsive_installer(listener: TcpListener, identity: Identity) {
         let connections = Arc::new(watch::Sender::new(0));
         loop {

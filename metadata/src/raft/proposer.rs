@@ -1,6 +1,6 @@
-//! Group commit: commands that wait while the last entry is under way are proposed as one entry.
+//! Group commit: commands that arrive while the previous entry is in flight are proposed as one entry.
 //!
-//! It knows nothing of what a command does, only whether it can be read: what cannot is never proposed.
+//! Commands are opaque here, except that undecodable ones are never proposed.
 
 use crate::raft::election::leader;
 use crate::raft::reply::{fail, respond, respond_and_flush};
@@ -16,18 +16,18 @@ use tenfour_types::MetaGroupId;
 use tenfour_types::metrics::Histogram;
 use tokio::sync::mpsc;
 
-/// Most commands of one entry.
+/// Maximum number of commands per entry.
 const COMMANDS_PER_ENTRY_MAX: usize = 512;
 
 pub(super) struct Proposer {
     pub(super) group: MetaGroupId,
     pub(super) raft: Raft,
-    /// How long entries take until a majority has them.
+    /// Time until an entry is committed by a majority.
     pub(super) commit_latency: Arc<Histogram>,
 }
 
 impl Proposer {
-    /// Until the group ends.
+    /// Runs until the group stops.
     pub(super) async fn run(self, mut queue: mpsc::Receiver<(Bytes, ReplyTo)>) {
         let mut waiting = Vec::new();
         loop {
@@ -65,7 +65,7 @@ impl Proposer {
         }
     }
 
-    /// What the leader cannot read is never proposed, for every replica would have to stop at it.
+    /// An undecodable command must not be proposed, because every replica would stop at it.
     fn is_decodable(&self, envelope: &[u8]) -> bool {
         if self.group.0 == 0 {
             matches!(postcard::take_from_bytes::<ClusterEnvelope>(envelope), Ok((_, [])))
@@ -92,8 +92,7 @@ impl Proposer {
         let written = tokio::select! {
             biased;
             written = self.raft.client_write(batch.build()) => written.ok(),
-            // Under another leader a snapshot may take the entry's place, and who has left the group hears nothing more of it: then openraft never
-            // answers.
+            // openraft may never respond after a leader change: a snapshot may replace the entry, or this replica may have left the group.
             _ = metrics.wait_for(|now| now.vote != vote || now.state != ServerState::Leader) => None,
         };
         if written.is_some() {
@@ -110,8 +109,7 @@ impl Proposer {
                     respond(self.group.0, sender, Ok(CommandReply::Cluster(reply, fence)), &mut touched);
                 }
             }
-            // Also when openraft says that another one leads: an entry that was cut off this log may live on in another's, and be
-            // committed by a later leader.
+            // The outcome is unknown even if openraft reports another leader: an entry truncated from this log may survive in another, and be committed later.
             Some(Replies::None) | None => {
                 fail(self.group.0, senders, &RequestError::OutcomeUnknown, &mut touched)
             }
@@ -122,7 +120,7 @@ impl Proposer {
     }
 }
 
-/// Before anything is proposed: who leads, when it is not this replica.
+/// Returns a redirect if this replica is not the leader. Valid only before proposing.
 fn not_leader_error(metrics: &RaftServerMetrics<u64, Replica>) -> Option<RequestError> {
     let leader = leader(metrics);
     if leader == Some(metrics.id) {

@@ -1,9 +1,6 @@
-//! Linearizable reads: those that wait while a round of `ReadIndex` is under way share the next one. No round waits for a disk
-//! ([`GroupLiveness::confirm_leadership`]).
+//! Linearizable reads. Those that arrive during a `ReadIndex` round share the next one, and no round waits for a disk ([`GroupLiveness::confirm_leadership`]).
 //!
-//! Answered from the local table by a thread that may block, and only after the round confirmed that this replica leads. What nodes ask in
-//! the background reads hundreds of rows each, and all nodes ask all the time: it is answered apart, by a few threads, so that no client
-//! waits for it.
+//! Reads are served from the local table on a blocking thread, after the round has confirmed leadership. The nodes' background queries read hundreds of rows each and arrive constantly, so a few separate threads serve them and clients never wait behind them.
 
 use crate::raft::network::GroupLiveness;
 use crate::raft::reply::{enqueue_read_response, enqueue_response, touch};
@@ -22,25 +19,25 @@ use tenfour_types::Scaled;
 use tenfour_types::bugs::{Bug, is_planted};
 use tokio::sync::{Semaphore, mpsc};
 
-/// Most reads of one round.
+/// Maximum number of reads per round.
 const READS_PER_ROUND_MAX: usize = 512;
-/// A round of `ReadIndex` takes at most this long, its wait for the table included.
+/// Timeout of a `ReadIndex` round, including the wait for the table to catch up.
 const ROUND_TIMEOUT: Duration = Duration::from_millis(1500);
 
-/// Reads of the background that wait for a thread; more are refused as busy.
+/// Maximum number of queued background reads. Further ones are rejected as busy.
 const BACKGROUND_QUEUE_MAX: usize = 4096;
-/// Threads that answer them: enough to keep a disk busy, and few enough to leave processors to clients.
+/// Threads for background reads: enough to keep a disk busy, and few enough to leave CPUs for clients.
 const BACKGROUND_THREADS: usize = 8;
 
 /// A linearizable read.
 pub(crate) enum ReadQuery {
     Index(IndexQuery),
-    /// Answered by the function of whoever runs group 0.
+    /// A query of group 0, served by its `ClusterQueryHandler`.
     Cluster(ClusterQuery),
 }
 
 impl ReadQuery {
-    /// Whether nodes ask it for repair, scrub and garbage collection, and no client waits for the answer.
+    /// Whether this is a node's query for repair, scrub or garbage collection, which no client waits for.
     fn is_background(&self) -> bool {
         use IndexQuery::{StripeIds, StripeStates, Stripes, StripesAt, StripesWithOverrides};
         matches!(
@@ -57,10 +54,10 @@ impl ReadQuery {
 }
 
 type PendingRead = (ReadQuery, ReadReply);
-/// A read of the background, and since when it waits.
+/// A background read and the time at which it was queued.
 type QueuedRead = (Instant, PendingRead);
 
-/// Answers queries of group 0.
+/// Serves queries of group 0.
 pub(crate) type ClusterQueryHandler =
     Arc<dyn Fn(&dyn Table, u64, ClusterQuery) -> Result<ClusterResponse, TableError> + Send + Sync>;
 
@@ -73,7 +70,7 @@ pub(super) struct Reader {
 }
 
 impl Reader {
-    /// Until the group ends.
+    /// Runs until the group stops.
     pub(super) async fn run(self, queue: mpsc::Receiver<PendingRead>) {
         let Self { group, raft, liveness, machine, cluster_query_handler } = self;
         let (background, waiting) = mpsc::channel(BACKGROUND_QUEUE_MAX);
@@ -85,7 +82,7 @@ impl Reader {
     }
 }
 
-/// Has each round answered, or refused, once it is known whether this replica leads.
+/// Confirms leadership for each round of reads, and then dispatches or rejects them.
 async fn confirm(
     (raft, liveness): (&Raft, &GroupLiveness),
     mut queue: mpsc::Receiver<PendingRead>,
@@ -111,13 +108,13 @@ async fn confirm(
             Ok(Err(RaftError::APIError(CheckIsLeaderError::ForwardToLeader(forward)))) => {
                 executor.reject(round, &not_leader(forward));
             }
-            // No majority confirmed the leadership in time: somebody else may lead.
+            // No majority confirmed the leadership in time, so another replica may be the leader.
             _ => executor.reject(round, &RequestError::NotLeader(None)),
         }
     }
 }
 
-/// What answers reads that were confirmed.
+/// Executes confirmed reads.
 #[derive(Clone)]
 struct ReadExecutor {
     group: u16,
@@ -126,7 +123,7 @@ struct ReadExecutor {
 }
 
 impl ReadExecutor {
-    /// Has clients answered now, and leaves the rest to [`ReadExecutor::serve_background`].
+    /// Executes client reads at once, and queues the rest for [`ReadExecutor::serve_background`].
     fn dispatch(&self, mut round: Vec<PendingRead>, background: &mpsc::Sender<QueuedRead>) {
         let now = Instant::now();
         let background_reads = round.extract_if(.., |(query, _)| query.is_background());
@@ -139,7 +136,7 @@ impl ReadExecutor {
         }
     }
 
-    /// Each by itself: an answer that is there waits for no other. Whoever has given up by now asks again, and is not answered twice.
+    /// Executes each read separately, so that no response waits for another. Reads whose callers have timed out are rejected, since they will be retried.
     async fn serve_background(&self, mut waiting: mpsc::Receiver<QueuedRead>) {
         let threads = Arc::new(Semaphore::new(BACKGROUND_THREADS));
         while let Some((since, read)) = waiting.recv().await {
@@ -156,7 +153,7 @@ impl ReadExecutor {
         }
     }
 
-    /// Blocks.
+    /// Executes the reads and sends their responses. Blocks.
     fn respond(&self, round: Vec<PendingRead>) {
         let mut touched: Vec<Arc<Outbox>> = Vec::new();
         for (query, ReadReply { outbox, id, max_level }) in round {
@@ -167,7 +164,7 @@ impl ReadExecutor {
                 Ok(ReadResponse::Cluster(response)) => {
                     enqueue_read_response(&outbox, id, self.group, max_level, &AtLevel(max_level, &response));
                 }
-                // This replica stops soon, and takes its tables from the others. Who asks goes on until another one leads.
+                // This replica will soon stop and refetch its tables. `NotLeader` makes the client retry until there is a new leader.
                 Err(TableError::Damaged(_)) if self.machine.has_other_voters() => {
                     outbox.enqueue(|out| RequestError::NotLeader(None).write(out, id, self.group));
                 }

@@ -1,7 +1,6 @@
-//! What becomes of a request, and how it gets back to who asked: into a connection's outbox, or to a caller in this process.
+//! Request outcomes, and their delivery to a connection's outbox or to a local caller.
 //!
-//! It sends nothing by itself: whoever put answers into connections has them sent, once for many. Every request that is taken gets
-//! exactly one answer while its connection lives.
+//! Responses are queued, so that the caller can flush each connection once for many of them. Every accepted request gets exactly one response while its connection is open.
 
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
@@ -11,26 +10,26 @@ use tenfour_types::Level;
 use tenfour_types::level::LARGE_RESPONSES;
 use tokio::sync::oneshot;
 
-/// Why a request was not answered.
+/// Why a request failed.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) enum RequestError {
-    /// Nothing happened: this replica does not lead the group. Who does, if that is known, and where.
+    /// No effect: this replica is not the leader. Carries the leader's id and address, if known.
     NotLeader(Option<(u64, String)>),
-    /// It may have happened, or may still.
+    /// The command may have been applied, or may still be.
     OutcomeUnknown,
-    /// Nothing happened, and asking again does not help.
+    /// No effect, and retrying will not help.
     Rejected(String),
-    /// Nothing happened: too much is waiting.
+    /// No effect: the queue is full.
     Busy,
 }
 
 impl RequestError {
-    /// To a read whose answer no message holds.
+    /// Returns the error for a response that exceeds the message size.
     pub(crate) fn too_large() -> Self {
         Self::Rejected("the response exceeds the maximum message size".to_owned())
     }
 
-    /// The frame that says so.
+    /// Encodes the error as a frame.
     pub(crate) fn write(&self, out: &mut Vec<u8>, id: u64, group: u16) -> std::io::Result<()> {
         match self {
             Self::NotLeader(leader) => Frame::write(out, id, Kind::NotLeader, group, leader),
@@ -41,31 +40,30 @@ impl RequestError {
     }
 }
 
-/// What became of a command.
 pub(crate) type Outcome = Result<CommandReply, RequestError>;
 
 /// The reply to a command.
 pub(crate) enum CommandReply {
     Index(IndexReply),
-    /// With the number of the fence to wait for.
+    /// Includes the number of the fence to wait for.
     Cluster(ClusterReply, u64),
 }
 
-/// Where a command's outcome goes.
+/// Destination of a command's outcome.
 pub(crate) enum ReplyTo {
     Connection { outbox: Arc<Outbox>, id: u64 },
     Local(oneshot::Sender<Outcome>),
 }
 
-/// Where a read's answer goes.
+/// Destination of a read's response.
 pub(crate) struct ReadReply {
     pub(crate) outbox: Arc<Outbox>,
     pub(crate) id: u64,
-    /// The level of who asked.
+    /// The newest level that the client supports.
     pub(crate) max_level: Level,
 }
 
-/// Puts an answer into a connection; `too_large` where no message holds it, so that the asker does not wait for nothing.
+/// Queues a response, or `too_large` if it does not fit in a message, so that the client does not wait in vain.
 pub(crate) fn enqueue_response<T: Serialize>(
     outbox: &Outbox,
     id: u64,
@@ -78,7 +76,7 @@ pub(crate) fn enqueue_response<T: Serialize>(
     }
 }
 
-/// Puts the answer to a read of group 0 into a connection. Map and status grow with the cluster: who speaks that level takes more than a message holds.
+/// Queues the response to a read of group 0. The map and status grow with the cluster, so clients at `LARGE_RESPONSES` or above accept more than one message holds.
 pub(crate) fn enqueue_read_response<T: Serialize>(
     outbox: &Outbox,
     id: u64,
@@ -112,7 +110,7 @@ pub(super) fn respond_and_flush(group: u16, reply: ReplyTo, outcome: Outcome) {
     }
 }
 
-/// Hands an outcome over. The connection it was put into is added to `touched`: the caller has it sent.
+/// Delivers an outcome. A connection that it was queued on is added to `touched`, for the caller to flush.
 pub(super) fn respond(group: u16, reply: ReplyTo, outcome: Outcome, touched: &mut Vec<Arc<Outbox>>) {
     match reply {
         ReplyTo::Local(sender) => {

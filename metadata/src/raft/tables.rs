@@ -1,4 +1,4 @@
-//! The tables of a group, with the rows that Raft has in them: the last entry that was applied, and the members.
+//! A group's tables, including Raft's own rows: the last applied entry and the membership.
 
 use crate::raft_types::{Batch, Entry, LogId, MalformedBatch, Replica, Replies, StoredMembership};
 use crate::state::{apply_cluster, apply_index};
@@ -19,19 +19,18 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tenfour_metadata_client::api::{ClusterEnvelope, Envelope, IndexCommand};
 
-/// Entries that are applied in one commit of the table.
+/// Maximum number of entries applied per table commit.
 const ENTRIES_PER_COMMIT: usize = 128;
 pub(super) const APPLIED: &[u8] = b"applied";
 pub(super) const MEMBERSHIP: &[u8] = b"membership";
 
-/// The tables of a group.
 pub(crate) enum Tables {
     Cluster(SledStore),
     Index(FjallStore),
 }
 
 impl Tables {
-    /// The tables of a group in a replica's folder; empty ones when there are none. Blocks.
+    /// Opens a group's tables in a replica's directory, creating them if needed. Blocks.
     pub(crate) fn open(group: u16, database: &Arc<Database>, dir: &Path) -> Result<Self, TableError> {
         Ok(if group == 0 {
             let (sled, sync) = database.shared();
@@ -55,7 +54,7 @@ impl Tables {
             Self::Index(store) => store.commit(changes),
         }
     }
-    /// As `commit`, of what these entries of the group's log change.
+    /// Like `commit`, for the changes made by the given log entries.
     fn commit_entries(&self, entries: &RangeInclusive<u64>, changes: Changes) -> Result<(), TableError> {
         match self {
             Self::Cluster(store) => store.commit(changes),
@@ -74,7 +73,7 @@ impl Tables {
             Self::Index(store) => store.freeze(),
         }
     }
-    /// Applies entries of the group's log, in their order.
+    /// Applies log entries in order.
     pub(crate) fn apply(&self, entries: Vec<Entry>) -> Result<Vec<Replies>, TableError> {
         let mut replies = Vec::with_capacity(entries.len());
         let mut last = None;
@@ -95,7 +94,7 @@ impl Tables {
         Ok(replies)
     }
 
-    /// Reads them as they will be once these entries of the group's log are applied, and changes nothing.
+    /// Reads the tables as if `entries` were applied, without changing them.
     pub(crate) fn read_with_entries<R>(
         &self,
         entries: &[Entry],
@@ -131,7 +130,7 @@ impl Tables {
             },
         }
     }
-    /// Whether somebody else still works on them, or reads a view of them.
+    /// Whether another reference to the tables, or a view of them, still exists.
     pub(crate) fn is_in_use(self: &Arc<Self>) -> bool {
         let is_viewed = match &**self {
             Self::Cluster(_) => false,
@@ -145,21 +144,21 @@ impl Tables {
             Self::Index(store) => store.install(snapshot),
         }
     }
-    /// What is wrong with them, where another replica's can take their place. Those of group 0 are as whole as the log, whose store they share.
+    /// Describes any damage that a copy from another replica can repair. Group 0's tables share the log's store, so they are as intact as the log.
     pub(crate) fn damage(&self) -> Option<String> {
         match self {
             Self::Cluster(_) => None,
             Self::Index(store) => store.damage(),
         }
     }
-    /// Gives back a part of what removed rows take on the disk, which has so much room meanwhile; whether there may be more to do. Blocks.
+    /// Reclaims some of the space of deleted rows, given `free_bytes` of free disk space. Returns whether more work may remain. Blocks.
     pub(crate) fn compact_deleted(&self, free_bytes: u64) -> Result<bool, TableError> {
         match self {
             Self::Cluster(_) => Ok(false),
             Self::Index(store) => store.compact_deleted(&CompactionThresholds::with_free_space(free_bytes)),
         }
     }
-    /// For how long nothing was written out that waits for it.
+    /// Returns how long pending data has waited without any flush.
     pub(crate) fn flush_wait(&self, now: Instant) -> Duration {
         match self {
             Self::Cluster(_) => Duration::ZERO,
@@ -168,12 +167,12 @@ impl Tables {
     }
 }
 
-/// The folder of an index group's tables in that of a replica.
+/// Returns the directory of an index group's tables within a replica's directory.
 pub(crate) fn tables_dir(replica: &Path, group: u16) -> PathBuf {
     replica.join(format!("group-{group}"))
 }
 
-/// Of how many groups that index objects a replica's folder holds the tables, also of those that have come by splits.
+/// Returns the number of index groups that have tables in a replica's directory, including those created by splits.
 pub fn index_groups(replica: &Path) -> usize {
     let entries = fs::read_dir(replica).into_iter().flatten().flatten();
     let number =
@@ -202,13 +201,13 @@ pub(crate) fn applied(table: &(impl Table + ?Sized)) -> Result<Option<LogId>, Ta
     raft_row(table, APPLIED)
 }
 
-/// The members as of the last entry that was applied to the tables, and where they are.
+/// Returns the members and their addresses, as of the last applied entry.
 pub(crate) fn members(table: &(impl Table + ?Sized)) -> Result<BTreeMap<u64, String>, TableError> {
     let stored = raft_row::<StoredMembership>(table, MEMBERSHIP)?.unwrap_or_default();
     Ok(stored.membership().nodes().map(|(id, replica)| (*id, replica.address.clone())).collect())
 }
 
-/// Gives restored tables other members, as of the last entry that was applied to them: these vote, and the others learn. Returns that entry's id.
+/// Replaces the membership in restored tables, as of their last applied entry, and returns that entry's id. Members not in `voters` are learners.
 pub(crate) fn change_members(
     table: &mut impl TableMut,
     voters: BTreeSet<u64>,
@@ -227,7 +226,7 @@ fn encode<T: serde::Serialize>(value: &T) -> Result<Vec<u8>, TableError> {
     postcard::to_stdvec(value).map_err(|error| TableError::Corrupt(error.to_string()))
 }
 
-/// One of the rows that Raft has in the tables.
+/// Reads one of Raft's own rows.
 pub(super) fn raft_row<T: DeserializeOwned>(
     table: &(impl Table + ?Sized),
     key: &[u8],

@@ -1,13 +1,12 @@
-//! How long replicas wait for each other.
+//! Raft heartbeat and election timeouts.
 
 use std::time::Duration;
 
-/// The clocks of Raft.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RaftTiming {
-    /// The leader is heard of every so often (and a half).
+    /// The heartbeat interval. The actual gap can be up to 1.5 times as long.
     pub heartbeat: Duration,
-    /// A follower that has not heard of the leader for `election_max` and a random time between the two stands for election.
+    /// A follower campaigns after `election_max` without hearing from the leader, plus a random time between `election_min` and `election_max`.
     pub election_min: Duration,
     /// See `election_min`.
     pub election_max: Duration,

@@ -37,37 +37,37 @@ pub(crate) type StorageError = openraft::StorageError<u64>;
 pub(crate) type StoredMembership = openraft::StoredMembership<u64, Replica>;
 pub(crate) type SnapshotMeta = openraft::SnapshotMeta<u64, Replica>;
 
-/// A member of a group: where it listens, and which life of its store is the member.
+/// A member of a group: its address and the incarnation of its store.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Replica {
     /// Address and port.
     pub address: String,
-    /// The life of its store. A store that was lost and recreated has another, and is a stranger.
+    /// Identifies the store. A lost and recreated store has a new incarnation, and is not accepted as this member.
     pub incarnation: u128,
 }
 
-/// The format of a batch (stored).
+/// Stored format version of a batch.
 const FORMAT: u8 = 1;
 const FORMAT_BYTES: usize = 1;
 const LENGTH_BYTES: usize = 4;
-/// Room for the log id and the frame around a batch, bytes.
+/// Bytes reserved for the log id and framing around a batch.
 const ENTRY_OVERHEAD_BYTES: usize = 256;
-/// Largest batch, bytes.
+/// Maximum size of a batch, in bytes.
 const BATCH_BYTES_MAX: usize = RAFT_ENTRY_BYTES_MAX - ENTRY_OVERHEAD_BYTES;
-/// Largest encoded envelope, bytes.
+/// Maximum size of an encoded envelope, in bytes.
 pub(crate) const ENVELOPE_BYTES_MAX: usize = BATCH_BYTES_MAX - FORMAT_BYTES - LENGTH_BYTES;
 
-/// Encoded envelopes, each behind its length. A clone shares the bytes.
+/// Length-prefixed encoded envelopes. Clones share the bytes.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Batch(Bytes);
 
 impl Batch {
-    /// Its encoded length.
+    /// Returns the encoded length.
     pub(crate) fn bytes(&self) -> usize {
         self.0.len()
     }
 
-    /// The envelopes; the iterator ends early, with an error, where the bytes are no batch.
+    /// Iterates over the envelopes. On malformed data it yields an error and ends.
     pub(crate) fn envelopes(&self) -> impl Iterator<Item = Result<Bytes, MalformedBatch>> + '_ {
         let mut rest = match self.0.split_first() {
             Some((&FORMAT, _)) => Some(self.0.slice(FORMAT_BYTES..)),
@@ -94,7 +94,7 @@ fn take_envelope(remaining: &mut Bytes) -> Option<Bytes> {
     (end <= remaining.len()).then(|| remaining.split_to(end).slice(LENGTH_BYTES..))
 }
 
-/// Bytes that are no batch of a format that this build reads.
+/// A batch that is corrupt or has an unsupported format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the log entry has a format that this version does not support")]
 pub(crate) struct MalformedBatch;
@@ -109,7 +109,7 @@ impl BatchBuilder {
         Self(bytes)
     }
 
-    /// Adds an envelope; false when it does not fit any more.
+    /// Adds an envelope. Returns `false` if it does not fit.
     pub(crate) fn push(&mut self, envelope: &[u8]) -> bool {
         if self.0.len() + LENGTH_BYTES + envelope.len() > BATCH_BYTES_MAX {
             return false;
@@ -152,15 +152,15 @@ impl<'de> Deserialize<'de> for Batch {
     }
 }
 
-/// What applying an entry answered, a reply for each envelope of its batch. Lives only in the memory of the process.
+/// The result of applying an entry: one reply per envelope in its batch. Never stored or sent.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub enum Replies {
     /// The entry carried no batch.
     #[default]
     None,
-    /// Of an index group.
+    /// Replies of an index group.
     Index(Vec<IndexReply>),
-    /// Of group 0, each with the number of the fence that it is held back for (0: none).
+    /// Replies of group 0, each with the fence that it must wait for (0 for none).
     Cluster(Vec<(ClusterReply, u64)>),
 }
 

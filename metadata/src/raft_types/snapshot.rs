@@ -1,8 +1,6 @@
-//! A snapshot on its way: streamed from a frozen table in chunks, received into a file. Memory: a few chunks, whatever its size. So are increments.
+//! Snapshots and increments in transit: streamed in chunks from a frozen table, and received into a file. Memory use is a few chunks, whatever the size.
 //!
-//! openraft asks for `AsyncRead`, `AsyncWrite` and `AsyncSeek`, for a transport of its own that is not used here: snapshots
-//! move by [`SnapshotStream::next_chunk`] and [`SnapshotStream::append`], and those three refuse. The stream proves its own
-//! integrity (see the table's snapshots), so nothing is added here.
+//! openraft requires `AsyncRead`, `AsyncWrite` and `AsyncSeek` for its own transport, which is not used here, so they return errors. Data moves through [`SnapshotStream::next_chunk`] and [`SnapshotStream::append`]. The table's snapshot format has its own integrity check, so none is added.
 
 use crate::table::{Table, TableError, write_snapshot};
 use bytes::Bytes;
@@ -14,25 +12,24 @@ use std::task::{Context, Poll};
 use tokio::io::{AsyncRead, AsyncSeek, AsyncWrite, ReadBuf};
 use tokio::sync::mpsc;
 
-/// Bytes of a snapshot in one message.
+/// Bytes of snapshot data per message.
 const CHUNK_BYTES: usize = 512 << 10;
-/// Chunks that wait for the network.
+/// Maximum number of chunks buffered ahead of the network.
 const QUEUED_CHUNKS_MAX: usize = 2;
 
-/// A snapshot that is sent or was received.
+/// An outgoing or incoming snapshot.
 pub struct SnapshotStream(Inner);
 
-/// What writes a stream from a frozen table. Blocks.
+/// Writes a frozen table to a stream. Blocks.
 type SnapshotWriter = Box<dyn FnOnce(&mut dyn Write) -> Result<(), TableError> + Send>;
 
 enum Inner {
-    /// To be streamed by this.
+    /// Not started yet.
     Frozen(SnapshotWriter),
     /// Being streamed by a thread.
     Streaming(mpsc::Receiver<io::Result<Bytes>>),
     /// Received, or being received.
     File(File),
-    /// Ended.
     Empty,
 }
 
@@ -41,20 +38,19 @@ impl SnapshotStream {
         Self::from_writer(move |out| write_snapshot(&*table, out).map(drop))
     }
 
-    /// What this writes, a chunk at a time as it is asked for.
+    /// Streams the output of `write`, producing chunks on demand.
     pub(crate) fn from_writer(
         write: impl FnOnce(&mut dyn Write) -> Result<(), TableError> + Send + 'static,
     ) -> Self {
         Self(Inner::Frozen(Box::new(write)))
     }
 
-    /// What arrives in these pieces, to be installed at once.
+    /// Wraps incoming chunks, to be installed directly.
     pub(crate) fn from_chunks(chunks: mpsc::Receiver<io::Result<Bytes>>) -> Self {
         Self(Inner::Streaming(chunks))
     }
 
-    /// A file for what arrives, whose name is gone at once: another that begins while this one is still installed has its own, and none is left
-    /// behind. Blocks.
+    /// Creates a file for an incoming snapshot and unlinks it at once, so that a concurrent transfer gets its own file and none is left behind. Blocks.
     pub(crate) fn incoming(path: &Path) -> io::Result<Self> {
         remove(path)?;
         let file = File::options().read(true).write(true).create_new(true).open(path)?;
@@ -70,7 +66,7 @@ impl SnapshotStream {
         }
     }
 
-    /// The next bytes to send; `None` at the end. The table is read by a thread of the blocking pool.
+    /// Returns the next chunk to send, or `None` at the end. The table is read on the blocking pool.
     pub(crate) async fn next_chunk(&mut self) -> io::Result<Option<Bytes>> {
         self.start();
         match &mut self.0 {
@@ -79,7 +75,7 @@ impl SnapshotStream {
         }
     }
 
-    /// All of it, for installing. To be read in a thread that may block.
+    /// Returns a blocking reader of the whole snapshot, for installing it.
     pub(crate) fn into_reader(mut self) -> io::Result<Box<dyn Read + Send>> {
         self.start();
         Ok(match self.0 {

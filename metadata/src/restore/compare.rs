@@ -1,6 +1,6 @@
-//! Holds a restored stripe table against what the disks hold, one next to the other in the order of stripes, in bounded memory.
+//! Compares a restored stripe table with the shards on the disks, by a merge in stripe order that uses bounded memory.
 //!
-//! Rows are corrected where their shards lie elsewhere than the restored map says; what has no row is counted and named, and never touched.
+//! Rows are corrected if their shards are not where the restored map expects them. Stripes without a row are counted and reported, but never modified.
 
 use super::{RestoreError, group_error};
 use crate::raft::Tables;
@@ -15,50 +15,50 @@ use tenfour_placement::ClusterMap;
 use tenfour_types::limits::{DATA_SHARDS, SHARD_BYTES_MAX};
 use tenfour_types::{MetaGroupId, Override, ShardIndex, StripeId, StripeRow, TargetId, Wire};
 
-/// Rows that are read, and corrected, together.
+/// Number of rows read and corrected per batch.
 const BATCH_ROWS: usize = 1024;
 
-/// How disks and restored table fit.
+/// Totals from comparing the disks with the restored table.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Comparison {
-    /// Stripes that the table knows.
+    /// Number of stripes in the table.
     pub stripes: u64,
-    /// How many of them cannot be read from these disks.
+    /// Number of those that cannot be read from these disks.
     pub unreadable: u64,
-    /// Shards that were found elsewhere than the table said.
+    /// Number of shards found somewhere other than the table said.
     pub moved_shards: u64,
-    /// Stripes that were written after the backup, or were being written.
+    /// Number of stripes written during or after the backup.
     pub newer: u64,
-    /// What they hold, bytes, at most.
+    /// Upper bound on the data in the newer stripes, in bytes.
     pub newer_bytes: u64,
-    /// What the restored metadata knows beside objects.
+    /// The restored buckets and users.
     pub config: Arc<Config>,
 }
 
-/// What is told while the comparison runs: a stripe, and what it is.
+/// A stripe on which the table and the disks disagree.
 pub enum Mismatch {
-    /// The table knows it, and fewer than ten of its shards are there.
+    /// The stripe is in the table, but fewer than ten of its shards were found.
     Unreadable(StripeId),
-    /// The disks hold it, and the table does not know it.
+    /// The stripe is on the disks, but not in the table.
     Newer(StripeId),
 }
 
-/// The shards of all disks, in the order of their stripes.
+/// The shards of all disks, in stripe order.
 pub type Inventory<'a> = Peekable<&'a mut dyn Iterator<Item = StoredShard>>;
 
-/// The rows of an index group, page by page.
+/// Iterates over an index group's stripe rows, page by page.
 struct RowCursor<'a> {
     group: MetaGroupId,
     tables: &'a Tables,
     buffered: VecDeque<StripeRow>,
     after: Option<StripeId>,
     is_done: bool,
-    /// Those of the last page whose shards lie elsewhere.
+    /// Rows of the current page that need new overrides.
     corrected: Vec<(StripeRow, Vec<Override>)>,
 }
 
 impl RowCursor<'_> {
-    /// The stripe of the next row. What was corrected before it is written down.
+    /// Returns the next row's stripe id. Writes pending corrections before it reads a new page.
     fn peek(&mut self) -> Result<Option<StripeId>, TableError> {
         if self.buffered.is_empty() && !self.is_done {
             self.write()?;
@@ -82,7 +82,7 @@ impl RowCursor<'_> {
     }
 }
 
-/// Compares all index groups together: a stripe has rows in several where its group was split.
+/// Compares all index groups together, because after a split a stripe can have rows in several.
 pub(super) fn compare(
     groups: &[Tables],
     map: &ClusterMap,
@@ -130,8 +130,7 @@ pub(super) fn compare(
     }
 }
 
-/// Where the shards of a row are that are not where the map has them, and how many can be read at all. A shard that is nowhere keeps what the row
-/// says: its disk may be one that is not here today.
+/// Returns the row's corrected overrides and its number of readable shards. A shard that was not found keeps its override, since its disk may only be temporarily absent.
 fn locate_shards(
     map: &ClusterMap,
     row: &StripeRow,
@@ -163,7 +162,7 @@ fn locate_shards(
     (overrides, readable)
 }
 
-/// Tells of the stripes before `upto` (or all that are left) that no table knows.
+/// Reports the stripes before `upto`, or all remaining ones, that are in no table.
 fn report_unknown_stripes(
     groups: &[Tables],
     upto: Option<StripeId>,
@@ -174,7 +173,7 @@ fn report_unknown_stripes(
     while let Some(first) = inventory.next_if(|shard| upto.is_none_or(|upto| shard.stripe < upto)) {
         while inventory.next_if(|shard| shard.stripe == first.stripe).is_some() {}
         let origin_group = first.stripe.meta_group;
-        // Backups of the metadata are in no table.
+        // Stripes of metadata backups are in no table.
         let is_of_group = (1..=groups.len()).contains(&usize::from(origin_group.0));
         let mut is_decided = true;
         for (group, tables) in (1..).zip(groups).filter(|_| is_of_group) {
@@ -240,7 +239,7 @@ mod tests {
         };
         let mut shards: Vec<StoredShard> =
             (0..TOTAL_SHARDS).map(|index| inventory(index, index as u32, index)).collect();
-        // It moved; it is nowhere; another shard has its name; it is where the override says; it came home; its override's disk is away.
+        // Shard 1 has moved, 2 is missing, 3 has the wrong digest, 4 is at its override, 5 is back home, and 6 is on an absent disk.
         shards[1] = inventory(1, 91, 1);
         shards[2] = inventory(2, 92, 77);
         shards[3] = inventory(3, 3, 77);

@@ -1,4 +1,4 @@
-//! Gives empty tables what backups hold: the last full snapshot of the group, and on top of it what changed since, increment by increment.
+//! Loads empty tables from backups: the group's last full snapshot, followed by each later increment.
 
 use super::RestoreError;
 use super::group_error;
@@ -8,10 +8,10 @@ use std::io::{self, Read};
 use tenfour_metadata_client::backup::{Chain, GroupSnapshot};
 use tenfour_types::MetaGroupId;
 
-/// Reads one part of the backup of that number, from its beginning.
+/// Opens one part of the backup with the given number.
 pub type OpenPart<'a> = dyn FnMut(u64, &GroupSnapshot) -> io::Result<Box<dyn Read + Send>> + 'a;
 
-/// Fills the tables of a group. All that it reads proves its own integrity.
+/// Loads one group's tables. The streams carry their own integrity checks.
 pub(super) fn load_tables(
     group: MetaGroupId,
     tables: &Tables,

@@ -1,8 +1,6 @@
-//! Where a replica is built, and how it comes to its folder.
+//! Staging and installation of a restored replica's directory.
 //!
-//! It is built beside the folder and renamed in one step. A mount point cannot be renamed, and nothing beside it can become part of it: there the
-//! replica is built in a folder of its own inside, and its entries are moved up one after the other, the identity last but for the mark. Without that
-//! a folder is no replica's, so a start in between changes nothing.
+//! The replica is normally built next to its directory and installed by one rename. A mount point cannot be renamed, so there it is built in a subdirectory and its entries are moved up one at a time, ending with the identity and then the marker. A directory without an identity is not a replica, so a start in between changes nothing.
 
 use super::{RestoreError, dir_error};
 use crate::store::Identity;
@@ -13,16 +11,16 @@ use std::io::{self, ErrorKind, Write};
 use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
-/// Added to the name of a replica's folder while it is built; in a mount point, its name.
+/// Extension of the staging directory or, inside a mount point, its name.
 const STAGING_NAME: &str = "restoring";
-/// In each folder once all are whole: which restoration made it.
+/// Identifies the restore that built a directory. Written once all replicas are complete.
 const MARKER_FILE: &str = "restored";
-/// What was moved aside has this in its name, before the time.
+/// Precedes the timestamp in the name of a directory that was moved aside.
 const MOVED_ASIDE_PREFIX: &str = "before-";
-/// What a new file system has.
+/// Present on a new file system.
 const LOST_AND_FOUND: &str = "lost+found";
 
-/// A replica's folder. There may be none yet.
+/// A replica's directory, which need not exist.
 pub(super) struct ReplicaDir<'a> {
     dir: &'a Path,
     is_mount_point: bool,
@@ -35,7 +33,6 @@ impl<'a> ReplicaDir<'a> {
         Self { dir, is_mount_point: found.is_ok_and(|found| is_root(found.stx_attributes)) }
     }
 
-    /// Where the replica is built.
     pub(super) fn staging_dir(&self) -> PathBuf {
         match self.is_mount_point {
             true => self.dir.join(STAGING_NAME),
@@ -43,7 +40,7 @@ impl<'a> ReplicaDir<'a> {
         }
     }
 
-    /// What is there, but for what is no replica's.
+    /// Lists the directory. In a mount point, omits `lost+found` and the restore's own directories.
     fn entries(&self) -> Result<Vec<OsString>, RestoreError> {
         let mut names = names_in(self.dir)?;
         if self.is_mount_point {
@@ -55,23 +52,23 @@ impl<'a> ReplicaDir<'a> {
         Ok(names)
     }
 
-    /// Whether a replica can be built for it and put there.
+    /// Whether the directory is missing or has no replica data.
     pub(super) fn is_vacant(&self) -> Result<bool, RestoreError> {
         Ok(self.entries()?.is_empty())
     }
 
-    /// Whether something has to be moved away before the replica that was built can come there.
+    /// Whether existing contents must be moved away before the staged replica can be installed.
     pub(super) fn is_occupied(&self) -> Result<bool, RestoreError> {
         let entries = self.entries()?;
         if !self.is_mount_point {
             return Ok(!entries.is_empty());
         }
-        // What was moved up already is no longer in both.
+        // Entries that were already moved up are no longer in the staging directory.
         let built = names_in(&self.staging_dir())?;
         Ok(entries.iter().any(|name| built.contains(name)))
     }
 
-    /// Moves what is there aside, and says where it is now.
+    /// Moves the existing contents aside, and returns their new path.
     pub(super) fn move_aside(&self, seconds: u64) -> Result<PathBuf, RestoreError> {
         let name = format!("{MOVED_ASIDE_PREFIX}{seconds}");
         if !self.is_mount_point {
@@ -85,7 +82,7 @@ impl<'a> ReplicaDir<'a> {
         Ok(aside)
     }
 
-    /// Puts the replica there that was built.
+    /// Installs the staged replica.
     pub(super) fn install(&self) -> Result<(), RestoreError> {
         if self.is_occupied()? {
             return Err(RestoreError::Occupied(self.dir.to_owned()));
@@ -101,7 +98,7 @@ impl<'a> ReplicaDir<'a> {
     }
 }
 
-/// What is in a folder, if it is there: the identity last, and after it the mark.
+/// Lists a directory, which may be missing. The identity and then the marker come last.
 fn names_in(dir: &Path) -> Result<Vec<OsString>, RestoreError> {
     let entries = match fs::read_dir(dir) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
@@ -138,7 +135,7 @@ pub(super) fn read_marker(dir: &Path) -> Result<Option<String>, RestoreError> {
     }
 }
 
-/// When it was written, milliseconds since 1970.
+/// Returns the marker's modification time, in milliseconds since the Unix epoch.
 pub(super) fn marker_time_ms(dir: &Path) -> Result<u64, RestoreError> {
     let written = fs::metadata(dir.join(MARKER_FILE)).and_then(|marker| marker.modified());
     let written = written.map_err(|error| dir_error(dir, error))?;
@@ -153,7 +150,7 @@ fn sync(dir: &Path) -> Result<(), RestoreError> {
 mod tests {
     use super::*;
 
-    /// A replica's folder as far as names go.
+    /// Creates placeholder files named like a replica's.
     fn fill(dir: &Path, owner: &str) {
         fs::create_dir_all(dir.join("log")).unwrap();
         for file in ["identity", "log/db"] {
@@ -180,7 +177,7 @@ mod tests {
             assert_eq!(fs::read_to_string(aside.join("log/db")).unwrap(), "old");
             assert!(replica_dir.is_vacant().unwrap() && !dir.join("configured-id").exists());
             if is_mount_point {
-                // Cut off after the first entry, and taken up again.
+                // Simulate an interruption after the first entry was moved.
                 fs::rename(replica_dir.staging_dir().join("log"), dir.join("log")).unwrap();
             }
             replica_dir.install().unwrap();

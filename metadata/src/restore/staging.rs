@@ -1,8 +1,6 @@
-//! A replica that is being built: its tables, made a state to go on from, and the logs that begin behind them.
+//! Builds one restored replica: loads its tables, prepares them for restart, and initializes the logs after them.
 //!
-//! A group that came by a split begins as on any replica: with its own tables, or with a copy of the group that it came out of, as that was when the keys were
-//! divided. Where the one that was left had yet to hear of that in the old group, the new one is left to begin when it does
-//! (`metadata/src/server/splits/follow.rs`).
+//! A group created by a split starts as on any replica: from its own tables, or from a copy of its parent as of the split. If the survivor had not yet seen the split in the parent group, the child starts later, when that happens (`metadata/src/server/splits/follow.rs`).
 
 use super::survivor::copy_tables;
 use super::{Comparison, Mismatch, ReplicaLocation, RestoreError, RestoreFrom, Survivor};
@@ -29,7 +27,7 @@ pub(super) struct StagedReplica {
     dir: PathBuf,
     database: Arc<Database>,
     groups: Vec<Tables>,
-    /// Those that have yet to begin, each with the group that it comes out of.
+    /// Child groups that have not started yet, with their parents.
     pending_splits: BTreeMap<u16, MetaGroupId>,
 }
 
@@ -63,7 +61,7 @@ impl StagedReplica {
         Ok(())
     }
 
-    /// Takes the tables from where the state is.
+    /// Loads the tables from the backup or the survivor.
     pub(super) fn load(&mut self, state: &mut RestoreFrom<'_>) -> Result<(), RestoreError> {
         for (group, tables) in (0..).zip(&self.groups) {
             match state {
@@ -79,7 +77,7 @@ impl StagedReplica {
         }
     }
 
-    /// The same of the groups that have come by splits, as group 0 knows them now.
+    /// Loads the groups created by splits, as listed in the restored group 0.
     fn load_split_groups(&mut self, survivor: &Survivor) -> Result<(), RestoreError> {
         let Some(group_0) = self.groups.first() else { return Ok(()) };
         let config = group_0.read(|table| cluster_config(table)).map_err(|error| group_error(0, error))?;
@@ -99,7 +97,7 @@ impl StagedReplica {
         Ok(())
     }
 
-    /// Takes them from a replica that has them already.
+    /// Copies the tables from another staged replica.
     pub(super) fn copy_from(&mut self, from: &Self) -> Result<(), RestoreError> {
         self.open_up_to(from.groups.len().saturating_sub(1) as u16)?;
         self.pending_splits.clone_from(&from.pending_splits);
@@ -109,7 +107,7 @@ impl StagedReplica {
         Ok(())
     }
 
-    /// Makes what was taken a state to go on from, in which those that are built vote.
+    /// Prepares the loaded tables for restart, with the rebuilt replicas as voters.
     pub(super) fn prepare_state(
         &self,
         state: &RestoreFrom<'_>,
@@ -123,7 +121,7 @@ impl StagedReplica {
             }
             RestoreFrom::Replica(_) => (None, Vec::new()),
         };
-        // The groups of a backup were cut at one fence; those of a replica were not.
+        // A backup's groups are all at the same fence, but a survivor's may not be.
         let mut fenced = Vec::new();
         let started =
             (0..).zip(&self.groups).skip(1).filter(|(group, _)| !self.pending_splits.contains_key(group));
@@ -162,8 +160,7 @@ impl StagedReplica {
         Ok(())
     }
 
-    /// Has the groups that have yet to begin do so behind the fence that divides the keys, which the old group has still to get. The first one that cannot,
-    /// if there is one.
+    /// Sets each pending child group to start after its split fence, which the parent has yet to receive. Returns the first group for which that is impossible.
     fn resume_splits(&self, group_0: &mut dyn TableMut) -> Result<Option<MetaGroupId>, TableError> {
         for (child, parent) in &self.pending_splits {
             let child = MetaGroupId(*child);
@@ -179,7 +176,7 @@ impl StagedReplica {
         Ok(None)
     }
 
-    /// Holds the stripe table against the disks, and corrects it.
+    /// Compares the stripe table with the disks, and corrects it.
     pub(super) fn compare(
         &self,
         shards: Option<&mut dyn Iterator<Item = StoredShard>>,
@@ -196,7 +193,7 @@ impl StagedReplica {
         Ok(comparison)
     }
 
-    /// Each log goes on behind what the tables hold, in the term that wrote it. A group without one has yet to begin.
+    /// Starts each log after the tables' last applied entry, in that entry's term. Pending child groups get no log, which marks them as not started.
     pub(super) fn init_logs(&self) -> Result<(), RestoreError> {
         for (group, tables) in (0..).zip(&self.groups) {
             tables.checkpoint().map_err(|error| group_error(group, error))?;
@@ -213,7 +210,7 @@ impl StagedReplica {
     }
 }
 
-/// What group 0 knows of a backup.
+/// Builds group 0's record of a backup.
 fn backup_info(backup: &Backup) -> BackupInfo {
     let catalogue = &backup.catalogue;
     BackupInfo {

@@ -1,7 +1,6 @@
-//! The one replica that is left where the others are gone for good, as its folder holds it.
+//! Reads the only surviving replica after the others are permanently lost.
 //!
-//! Its log may end with entries that it never heard to be committed. Some were, and were acknowledged: so all of them count. What the others had
-//! and this one had not is lost. Its folder is read, and not changed but as any start of the replica does.
+//! Its log may end with entries that it never learned were committed. Some of them were committed and acknowledged, so all are applied. Entries that only the other replicas had are lost. Its directory is changed no more than by a normal start.
 
 use super::RestoreError;
 use crate::raft::{Tables, applied, members, tables_dir};
@@ -16,20 +15,20 @@ use tenfour_metadata_client::api::Backups;
 use tenfour_metadata_client::client::{Metadata, MetadataConfig, MetadataStatus};
 use tenfour_types::{ClusterId, HostPort, MetaGroupId};
 
-/// Entries of a log that are read, and applied, together.
+/// Number of log entries read and applied per batch.
 const BATCH_ENTRIES: u64 = 256;
 
-/// How the replicas fare that answer at these addresses, whoever leads; `None` when there is none.
+/// Returns the status of the replicas that respond at the configured addresses, without needing a leader. Returns `None` if none responds.
 pub async fn running_replicas(config: &MetadataConfig) -> Option<MetadataStatus> {
     Metadata::unconnected(config).status().await.ok()
 }
 
-/// A replica that is left.
+/// A stopped surviving replica.
 pub struct Survivor {
     identity: Identity,
     dir: PathBuf,
     database: Arc<Database>,
-    /// The groups that have begun here, by number.
+    /// The groups that have started on this replica, by id.
     groups: BTreeMap<u16, SurvivingGroup>,
 }
 
@@ -40,7 +39,7 @@ struct SurvivingGroup {
 }
 
 impl Survivor {
-    /// Opens the replica of a cluster that this folder holds, and that does not run. Blocks.
+    /// Opens the stopped replica of `cluster` in `dir`. Blocks.
     pub fn open(dir: &Path, cluster: ClusterId) -> Result<Self, RestoreError> {
         let log = dir.join("log");
         let identity = Identity::peek(dir).filter(|found| found.cluster == cluster);
@@ -55,7 +54,7 @@ impl Survivor {
         let mut groups = BTreeMap::new();
         for group in (0..=identity.index_groups).chain(split_groups) {
             let failed = |error| RestoreError::Survivor { group, error };
-            // Groups need not be on all replicas.
+            // A group need not be hosted on every replica.
             let has_moved_away =
                 |log: &LoadedLog| log.departure.is_some() && log.last.or(log.purged).is_none();
             if logs.get(&group).is_some_and(has_moved_away) {
@@ -76,7 +75,7 @@ impl Survivor {
             }
             match last.max(last_applied) {
                 Some(last) => drop(groups.insert(group, SurvivingGroup { tables, last })),
-                // It has yet to learn it from the others.
+                // The replica had not yet received this group from the others.
                 None if group <= identity.index_groups => {
                     return Err(RestoreError::Behind(MetaGroupId(group)));
                 }
@@ -86,12 +85,12 @@ impl Survivor {
         Ok(Self { identity, dir: dir.to_owned(), database, groups })
     }
 
-    /// How far the log of each group goes.
+    /// Returns the last log index of each group.
     pub fn log_ends(&self) -> impl Iterator<Item = (MetaGroupId, u64)> + '_ {
         self.groups.iter().map(|(group, started)| (MetaGroupId(*group), started.last.index))
     }
 
-    /// The backups that it has heard of, also where only the end of its log tells: after a kill the tables may lack that. Blocks.
+    /// Returns the backups known to the replica, including those only in its unapplied log, since the tables may lag after a kill. Blocks.
     pub fn backups(&self) -> Result<Backups, RestoreError> {
         let failed = |error| RestoreError::Survivor { group: 0, error };
         let Some(tables) = self.tables(0) else { return Ok(Backups::default()) };
@@ -104,7 +103,7 @@ impl Survivor {
         tables.read_with_entries(&rest, |table| backups(table)).map_err(failed)
     }
 
-    /// The other members that it knows, by number, wherever they have moved. Blocks.
+    /// Returns the other members' last known addresses, by id. Blocks.
     pub fn other_members(&self) -> Result<BTreeMap<u64, HostPort>, RestoreError> {
         let failed = |error| RestoreError::Survivor { group: 0, error };
         let known = self.tables(0).map(|tables| tables.read(|table| members(table)));
@@ -117,7 +116,7 @@ impl Survivor {
         self.identity.cluster
     }
 
-    /// Those with which the replica began.
+    /// Returns the initial number of index groups.
     pub(super) fn index_groups(&self) -> u16 {
         self.identity.index_groups
     }
@@ -126,15 +125,14 @@ impl Survivor {
         self.groups.get(&group).map(|started| &started.tables)
     }
 
-    /// Gives empty tables of a group all that this replica has. Blocks.
+    /// Copies a group into empty `tables`, and replays the rest of its log. Blocks.
     pub(super) fn copy_to(&self, group: u16, tables: &Tables) -> Result<(), RestoreError> {
         let Some(from) = self.tables(group) else { return Ok(()) };
         copy_tables(from, tables).map_err(|error| RestoreError::Survivor { group, error })?;
         self.replay(group, tables, u64::MAX)
     }
 
-    /// The same for a group that has come by a split. Where it has not begun here, it is made of the old group's tables and log, of which `whole` are all that
-    /// this replica has. False when that does not reach to where the keys were divided: then these are a copy that can follow the old group. Blocks.
+    /// Like `copy_to`, for a group created by a split. If the child has not started here, it is derived from the parent's tables and log; `parent_tables` holds the parent's fully replayed state. Returns `false` if that state is before the split point, in which case `tables` is a copy that can follow the parent. Blocks.
     pub(super) fn split_to(
         &self,
         child: MetaGroupId,
@@ -161,7 +159,7 @@ impl Survivor {
                     && last_applied.is_some_and(|last_applied| last_applied.index <= divided)
             })
         };
-        // Either the copy that followed the old group, or that group's own tables, where the disk has them as they were before.
+        // Use the copy that was following the parent, or the parent's own tables, whichever is not past the split point on disk.
         let followed = self.open_split_copy(child).map_err(failed)?;
         for from in followed.iter().chain(self.tables(parent.0)).filter(is_before) {
             copy_tables(from, tables).map_err(failed)?;
@@ -179,7 +177,7 @@ impl Survivor {
         Err(RestoreError::Behind(child))
     }
 
-    /// What a split has left of the tables of a group that has not begun.
+    /// Opens the usable table copy, if any, that a split left for a child that has not started.
     fn open_split_copy(&self, child: MetaGroupId) -> Result<Option<Tables>, TableError> {
         if !tables_dir(&self.dir, child.0).exists() {
             return Ok(None);
@@ -190,7 +188,7 @@ impl Survivor {
         }
     }
 
-    /// Applies the rest of a group's log, up to this entry.
+    /// Applies the rest of a group's log, up to index `upto`.
     fn replay(&self, group: u16, tables: &Tables, upto: u64) -> Result<(), RestoreError> {
         let failed = |error| RestoreError::Survivor { group, error };
         let last_applied = tables.read(|table| applied(table)).map_err(failed)?;
@@ -199,7 +197,7 @@ impl Survivor {
         })
     }
 
-    /// Hands over what tables that are at `held` lack of a group's log, up to this entry.
+    /// Visits the entries after `applied`, up to index `upto`, in batches.
     fn for_each_unapplied_batch(
         &self,
         group: u16,
@@ -208,7 +206,7 @@ impl Survivor {
         visit: &mut dyn FnMut(Vec<Entry>) -> Result<(), RestoreError>,
     ) -> Result<(), RestoreError> {
         let mut next = applied.map_or(0, |applied| applied.index);
-        // Tables that came from another replica may be ahead of a log that was decided otherwise: then nothing of it counts.
+        // Tables received from another replica may supersede a divergent log. Then none of the log applies.
         let same = self.database.read_entries(group, next, next + 1)?;
         if same.first().is_some_and(|(entry, _)| Some(entry.log_id) != applied) && applied.is_some() {
             return Ok(());
@@ -220,7 +218,7 @@ impl Survivor {
             let (Some((first, _)), Some((last, _))) = (entries.first(), entries.last()) else {
                 return Ok(());
             };
-            // A copy may be older than what is left of the log.
+            // A copy may be older than the retained log.
             if applied.is_some() && first.log_id.index != next {
                 return Ok(());
             }
@@ -231,7 +229,7 @@ impl Survivor {
     }
 }
 
-/// Gives tables all that others have. Blocks.
+/// Replaces the contents of `to` with those of `from`. Blocks.
 pub(super) fn copy_tables(from: &Tables, to: &Tables) -> Result<(), TableError> {
     let mut snapshot = SnapshotStream::outgoing(from.freeze()?).into_reader()?;
     to.install(&mut *snapshot).map(drop)

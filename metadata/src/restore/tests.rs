@@ -1,4 +1,4 @@
-//! A lone replica whose log tells more than its tables: of backups, and of a group that was divided and has not begun there.
+//! Restores from a survivor whose log is ahead of its tables, with unapplied backups or a split whose child has not started.
 
 use super::*;
 use crate::raft::{Tables, tables_dir};
@@ -27,16 +27,16 @@ const PARENT: MetaGroupId = MetaGroupId(1);
 const CHILD: MetaGroupId = MetaGroupId(3);
 const KEYS: u8 = 60;
 
-/// How far the replica is with the old group.
+/// How far the survivor has processed the split in the parent group.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum SplitProgress {
-    /// It has not heard that the keys are divided.
+    /// It has not received the split.
     Nothing,
-    /// Its log says so, and its tables are older.
+    /// The split is in its log, but not in its tables.
     Log,
-    /// Its tables know it too, and a copy of them is older.
+    /// Its tables have the split too, and an older copy of them exists.
     Copy,
-    /// There is no copy.
+    /// Its tables have the split, and there is no older copy.
     Tables,
 }
 
@@ -56,7 +56,7 @@ fn key(number: u8) -> ObjectKey {
     ObjectKey::new(&format!("key-{number}")).unwrap()
 }
 
-/// Stores an object without bytes under each key; its ETag tells the number.
+/// Stores an empty object under each key, with the key's number as its ETag.
 async fn write(metadata: &Metadata, bucket: &Bucket) {
     let lease = metadata.lease("test").await.unwrap();
     for number in 0..KEYS {
@@ -92,7 +92,7 @@ async fn check(metadata: &Metadata, bucket: &Bucket) {
     }
 }
 
-/// A stopped replica's store, to whose logs entries are added.
+/// A stopped replica's store, for appending log entries directly.
 struct StoppedReplica {
     dir: PathBuf,
     database: Arc<Database>,
@@ -118,7 +118,7 @@ impl StoppedReplica {
         envelopes.iter().map(entry).collect()
     }
 
-    /// Divides the keys of a group, as the replica hears of it.
+    /// Simulates a split of `PARENT`, up to `progress`.
     fn split(&self, progress: SplitProgress) {
         let voters = [1].into();
         let commands = [
@@ -155,7 +155,7 @@ impl StoppedReplica {
     }
 }
 
-/// Founds the replica anew in another folder, from what the first has.
+/// Restores the replica in `from` into the directory `to`.
 fn restore_from_survivor(from: &Path, to: &Path, address: SocketAddr) -> Result<(), RestoreError> {
     let survivor = Survivor::open(from, CLUSTER)?;
     let locations = BTreeMap::from([(1, ReplicaLocation { address: address.into(), dir: to.to_owned() })]);
@@ -206,7 +206,7 @@ async fn unstarted_split_group_is_restored_from_survivor() {
         let server = start(1, &peers, &new).await;
         let metadata = connect(address).await;
         let started = Instant::now();
-        // Neither group has the other's rows any more, and both take commands.
+        // Wait until the split has completed.
         while let ClusterResponse::Splits(splits) =
             metadata.cluster_query(ClusterQuery::Splits).await.unwrap()
             && let Some(split) = splits.current
@@ -254,7 +254,7 @@ fn publish_fails_if_staging_directory_is_missing() {
         || Restored { locations: BTreeMap::from([(1, place.clone())]), marker: "all are whole".to_owned() };
     fs::create_dir(staging_dir(&dir)).unwrap();
     write_marker(&staging_dir(&dir), "all are whole").unwrap();
-    // As when a disk is mounted there: what was built beside the folder is not looked for any more.
+    // Simulate a disk being mounted there, which hides the staging directory from the restore.
     fs::rename(staging_dir(&dir), &hidden).unwrap();
     assert!(restored().occupied_dirs().is_err());
     assert!(restored().publish().is_err());

@@ -1,8 +1,6 @@
-//! Metadata groups on disk, and nothing else of a replica: `tenfour bench scale` fills them, and sees what their size costs. So does `tenfour-chaos
-//! split`, with those of replicas that do not run: they go on behind what was applied here.
+//! On-disk metadata groups without the rest of a replica. `tenfour bench scale` fills them to measure the cost of their size. `tenfour-chaos split` fills those of stopped replicas, which then continue after the entries applied here.
 //!
-//! State machines, tables and failure detector are those that serve. There is no Raft here, no log and no connection, so that millions of entries are
-//! applied in minutes.
+//! The state machines, tables and failure detector are the production ones. There is no Raft, log or network, so millions of entries can be applied in minutes.
 
 use crate::raft::{StateMachine, Tables, tables_dir};
 use crate::raft_types::{BatchBuilder, Entry, LogId, Replies};
@@ -29,18 +27,17 @@ use tenfour_types::{CommandId, ConfigVersion, LeaseId, MetaGroupId};
 
 /// The index group that is filled.
 pub const INDEX_GROUP: MetaGroupId = MetaGroupId(1);
-/// Commands of one log entry: those that arrive together where many clients write.
+/// Commands per log entry, typical of batching under many concurrent writers.
 const COMMANDS_PER_ENTRY: usize = 16;
 
-/// What an answer took.
+/// A response and its cost.
 pub struct Measured<A> {
-    /// The answer.
     pub response: A,
-    /// Reading and encoding it.
+    /// Time to read and encode the response.
     pub elapsed: Duration,
-    /// Rows that were looked at, also those that are not there.
+    /// Number of rows accessed, including lookups of missing rows.
     pub rows: u64,
-    /// Its length as it is sent.
+    /// Encoded size of the response.
     pub bytes: u64,
 }
 
@@ -56,7 +53,7 @@ impl<A: Serialize> Measured<A> {
     }
 }
 
-/// A view that counts the rows which are looked at.
+/// A table wrapper that counts row accesses.
 struct CountingTable<'a> {
     table: &'a dyn Table,
     rows: Cell<u64>,
@@ -80,18 +77,18 @@ impl Table for CountingTable<'_> {
 pub struct IndexGroup(Group);
 
 impl IndexGroup {
-    /// Opens the tables in a folder, or begins empty ones. Blocks, as all of this does.
+    /// Opens the tables in `dir`, or creates empty ones. Blocks, as do all methods here.
     pub fn open(dir: &Path) -> io::Result<Self> {
         let store = FjallStore::open(&tables_dir(dir, INDEX_GROUP.0)).map_err(io::Error::other)?;
         Group::open(INDEX_GROUP, Tables::Index(store), dir).map(Self)
     }
 
-    /// Applies commands, none of which may be refused, and says how long that took.
+    /// Applies commands and returns the time taken. Fails if any is rejected.
     pub fn apply(&mut self, commands: &[Envelope<IndexCommand>]) -> io::Result<Duration> {
         self.0.apply(commands)
     }
 
-    /// Where its tables are in a folder.
+    /// Returns the path of the group's tables within `dir`.
     pub fn tables_in(dir: &Path) -> PathBuf {
         tables_dir(dir, INDEX_GROUP.0)
     }
@@ -106,7 +103,7 @@ impl IndexGroup {
         self.0.machine.tables().checkpoint().map_err(io::Error::other)
     }
 
-    /// What a replica answers.
+    /// Runs a query as a replica would, and measures it.
     pub fn query(&self, query: &IndexQuery) -> io::Result<Measured<IndexResponse>> {
         let run_query = |table: &dyn Table, applied: u64| {
             Measured::measure(table, |table| {
@@ -116,7 +113,7 @@ impl IndexGroup {
         self.0.machine.read(run_query).map_err(io::Error::other)
     }
 
-    /// Reads the snapshot that a backup stores, and says how many rows it has. Its bytes are thrown away.
+    /// Measures generating a backup snapshot. The output is discarded.
     pub fn back_up(&self) -> io::Result<Measured<()>> {
         let started = Instant::now();
         let (table, _) = self.0.machine.freeze().map_err(io::Error::other)?;
@@ -125,16 +122,16 @@ impl IndexGroup {
     }
 }
 
-/// Group 0 over its tables on disk, and what its leader knows of the nodes.
+/// Group 0 over its on-disk tables, with the leader's record of node heartbeats.
 pub struct ClusterGroup {
     group: Group,
     cluster: Cluster,
-    /// Since when it leads.
+    /// Start of the simulated leadership.
     leader_since: Instant,
 }
 
 impl ClusterGroup {
-    /// Opens the tables in a folder, or creates empty ones.
+    /// Opens the tables in `dir`, or creates empty ones.
     pub fn open(dir: &Path) -> io::Result<Self> {
         let log = Arc::new(Database::open(&dir.join("log")).map_err(StoreError::into_io)?);
         let tables = Tables::open(0, &log, dir).map_err(io::Error::other)?;
@@ -143,7 +140,7 @@ impl ClusterGroup {
         Ok(Self { group, cluster, leader_since: Instant::now() })
     }
 
-    /// Applies commands, none of which may be refused, and says how long that took.
+    /// Applies commands and returns the time taken. Fails if any is rejected.
     pub fn apply(&mut self, commands: &[ClusterCommand]) -> io::Result<Duration> {
         let envelope = |command: &ClusterCommand| ClusterEnvelope { id: None, command: command.clone() };
         self.group.apply(&commands.iter().map(envelope).collect::<Vec<_>>())
@@ -168,14 +165,14 @@ impl ClusterGroup {
         self.group.machine.tables().checkpoint().map_err(io::Error::other)
     }
 
-    /// What each replica does with every entry of the group: it decodes what has changed.
+    /// Measures decoding the changed state, which each replica does after every entry of group 0.
     pub fn refresh_view(&self) -> io::Result<Duration> {
         let started = Instant::now();
         self.cluster.local_view().map_err(io::Error::other)?;
         Ok(started.elapsed())
     }
 
-    /// What the leader answers.
+    /// Runs a query as the leader would, and measures it.
     pub fn query(&self, query: ClusterQuery) -> io::Result<Measured<ClusterResponse>> {
         let run_query = |table: &dyn Table, applied: u64| {
             Measured::measure(table, |table| self.cluster.respond(table, applied, query))
@@ -183,7 +180,7 @@ impl ClusterGroup {
         self.group.machine.read(run_query).map_err(io::Error::other)
     }
 
-    /// A heartbeat arrives so long after the leader began to lead; its length as it is sent.
+    /// Records a heartbeat as arriving `after` the start of leadership, and returns its encoded size.
     pub fn record_heartbeat(&self, heartbeat: Heartbeat, after: Duration) -> io::Result<u64> {
         let bytes = encode(&heartbeat).map_err(io::Error::other)?.len() as u64;
         let at = self.leader_since + after;
@@ -203,7 +200,7 @@ impl ClusterGroup {
         Ok(bytes)
     }
 
-    /// One look of the failure detector, so long after the leader began to lead: what it decides, and how long that took.
+    /// Runs the failure detector once, `after` the start of leadership. Returns its commands and the time taken.
     pub fn detect(&self, after: Duration) -> io::Result<(Vec<ClusterCommand>, Duration)> {
         let limits = SilenceLimits {
             down: Duration::from_millis(NODE_DOWN_AFTER_MS),
@@ -217,7 +214,7 @@ impl ClusterGroup {
     }
 }
 
-/// What both kinds of groups have.
+/// State common to both kinds of group.
 struct Group {
     machine: StateMachine,
     /// The last entry that was applied.
@@ -231,7 +228,7 @@ impl Group {
         Ok(Self { machine, applied })
     }
 
-    /// As if whoever led last went on: a log that is there still ends before these entries then, in no later term.
+    /// Continues in the last leader's term, so that any existing log ends before these entries and in no later term.
     fn apply(&mut self, envelopes: &[impl Serialize]) -> io::Result<Duration> {
         let entries = envelopes.chunks(COMMANDS_PER_ENTRY).map(|commands| {
             let mut batch = BatchBuilder::new();
@@ -255,7 +252,7 @@ impl Group {
     }
 }
 
-/// A refusal is an error: what is measured then is not what was meant.
+/// Fails on any rejection, which would invalidate the measurement.
 fn check_replies(replies: Replies) -> io::Result<()> {
     match replies {
         Replies::None => Ok(()),

@@ -1,13 +1,12 @@
-//! What of group 0 has to be decoded again after an entry: a map of thousands of disks and the config of thousands of buckets stay as they were
-//! after most of them.
+//! Determines which parts of group 0 must be decoded again after an entry. The map and the config can be large, and most entries change neither.
 //!
-//! The index groups are told of every new map and config by a fence, so the fences since say whether there is one.
+//! Every new map or config is announced to the index groups by a fence, so the recent fences show what has changed.
 
 use crate::state::{ClusterOverview, pending_fences};
 use crate::table::{Table, TableError};
 use tenfour_metadata_client::api::index::Fence;
 
-/// With more fences since, or in a group that is further behind, both are decoded.
+/// Maximum number of fences examined. Beyond that, both the map and the config are decoded.
 const FENCES_MAX: usize = 64;
 
 /// What may have changed.
@@ -21,21 +20,21 @@ impl Changed {
     const NOTHING: Self = Self { map: false, config: false };
     pub(super) const ALL: Self = Self { map: true, config: true };
 
-    /// From a known state to that of a table, whose overview is `now`.
+    /// Compares the `known` state with that of `table`, whose overview is `now`.
     pub(super) fn between(
         known: &ClusterOverview,
         now: &ClusterOverview,
         table: &dyn Table,
     ) -> Result<Self, TableError> {
         let (first, last) = (known.last_fence, now.last_fence);
-        // One that was restored is another state, whatever its numbers are.
+        // A restored cluster has a different state, whatever its fence numbers are.
         if known.state_mark != now.state_mark || first > last {
             return Ok(Self::ALL);
         }
         if first == last {
             return Ok(Self::NOTHING);
         }
-        // For a group that has not committed them, none of the fences since is forgotten.
+        // Fences are retained until every group has committed them, so use a group that has not.
         let behind = now.fences_done.iter().filter(|(_, done)| *done <= first);
         let Some((group, _)) = behind.max_by_key(|(_, done)| *done) else { return Ok(Self::ALL) };
         let fences = pending_fences(table, *group, FENCES_MAX)?;
@@ -89,7 +88,7 @@ mod tests {
             (lease.clone(), nothing),
             (done(2), nothing),
             (register(2), map),
-            // All fences are forgotten.
+            // This discards all fences.
             (done(u64::MAX), nothing),
             (lease, nothing),
             (ClusterCommand::BuildGroups { count: Some(4) }, map),

@@ -1,7 +1,6 @@
-//! What this replica knows of group 0: a decoded view, kept while nothing changes, and who was heard of when.
+//! This replica's view of group 0: the cached decoded state, and the latest heartbeats.
 //!
-//! Only reads through [`Cluster::respond`] are linearizable (they come behind a `ReadIndex` round); everything else here is what
-//! this replica has applied so far, and serves as a hint.
+//! Only reads through [`Cluster::respond`] are linearizable, since they follow a `ReadIndex` round. Everything else reflects what this replica has applied so far, and is only a hint.
 
 use crate::raft::StateMachine;
 use crate::server::changed::Changed;
@@ -38,26 +37,26 @@ pub(super) struct ClusterView {
     pub(super) overview: ClusterOverview,
     pub(super) pace: RebalanceRate,
     pub(super) splits: Splits,
-    /// Which replicas have which index group; `None`: every replica has all.
+    /// The replicas that host each index group; `None` if every replica hosts all.
     pub(super) locations: Option<Locations>,
 }
 
-/// What those who wait are told about.
+/// The versions that watchers are notified of.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(super) struct Versions {
     pub(super) epoch: Epoch,
     pub(super) config: ConfigVersion,
     /// Every index group has committed all fences up to this one.
     pub(super) fences_done: u64,
-    /// The last wish for a scrub.
+    /// Number of the last requested scrub.
     pub(super) scrub: u64,
 }
 
-/// A node's last sign of life.
+/// A node's most recent heartbeat.
 #[derive(Clone)]
 pub(super) struct LastHeartbeat {
     pub(super) at: Instant,
-    /// When it said last that it serves; `None` while it opens its targets since this replica leads.
+    /// When the node last reported that it is serving. `None` if it has been opening its targets ever since this replica became leader.
     pub(super) last_serving: Option<Instant>,
     pub(super) poisoned: Vec<TargetId>,
     pub(super) repair: RepairProgress,
@@ -66,7 +65,7 @@ pub(super) struct LastHeartbeat {
     pub(super) targets: Vec<TargetStatus>,
     pub(super) offline_disks: Vec<OfflineDisk>,
     pub(super) metrics: Vec<DiskMetrics>,
-    /// What its clock showed, milliseconds since 1970, and when it said so.
+    /// The node's clock in milliseconds since the Unix epoch, and when it was reported.
     pub(super) clock: Option<(u64, Instant)>,
 }
 
@@ -76,11 +75,11 @@ pub(super) struct Cluster {
     /// Locked before `view`.
     history: Mutex<History>,
     versions: watch::Sender<Versions>,
-    /// By node; only the leader is told.
+    /// Only the leader receives heartbeats.
     pub(super) heartbeats: Mutex<BTreeMap<NodeId, LastHeartbeat>>,
-    /// When the holder of each lease was last heard of, or first missed; only the leader is told.
+    /// When each lease's holder was last heard from, or first found missing. Leader only.
     pub(super) lease_heartbeats: Mutex<BTreeMap<LeaseId, Instant>>,
-    /// How fast repair is, all nodes together; only the leader knows.
+    /// Cluster-wide repair throughput. Leader only.
     pub(super) repair_rate: Mutex<RepairRate>,
     suspect_after: Duration,
     pub(super) levels: Levels,
@@ -107,7 +106,7 @@ impl Cluster {
         }
     }
 
-    /// The answer to a query on a view of the table.
+    /// Evaluates a query against a view of the table.
     pub(super) fn respond(
         &self,
         table: &dyn Table,
@@ -189,7 +188,7 @@ impl Cluster {
                     return Err(TableError::Store("the cluster has not been bootstrapped".to_owned()));
                 };
                 let heartbeats = self.heartbeats.lock();
-                // One that was removed is no longer told of.
+                // Omit removed nodes.
                 let heartbeats = || heartbeats.iter().filter(|(node, _)| view.map.nodes.contains_key(node));
                 let silent_ms = heartbeats()
                     .map(|(node, heartbeats)| (*node, heartbeats.at.elapsed().as_millis() as u64));
@@ -230,7 +229,7 @@ impl Cluster {
             .collect()
     }
 
-    /// What this replica has applied. Blocks for no longer than decoding takes.
+    /// Returns the state that this replica has applied. Blocks only for decoding.
     pub(super) fn local_view(&self) -> Result<Arc<ClusterView>, TableError> {
         self.machine.read(|table, applied| self.decode(table, applied))
     }
@@ -256,7 +255,7 @@ impl Cluster {
         };
         let (pace, splits, locations) = (rebalance_rate(table)?, splits(table)?, locations(table)?);
         let view = Arc::new(ClusterView { applied, map, config, overview, pace, splits, locations });
-        // Before anybody hears of it: all who do ask at once what has changed.
+        // Update the history before publishing the view, since watchers request the changes immediately.
         let mut history = self.history.lock();
         let cached: Option<Arc<ClusterView>> = self.view.lock().clone();
         if cached.as_ref().is_none_or(|cached| cached.applied < applied) {
@@ -271,12 +270,12 @@ impl Cluster {
         Ok(view)
     }
 
-    /// Told whenever the map, the config or the fences change in what this replica has applied.
+    /// Subscribes to locally applied changes of the map, config and fences.
     pub(super) fn versions(&self) -> watch::Receiver<Versions> {
         self.versions.subscribe()
     }
 
-    /// Follows what is applied, and tells those who wait.
+    /// Follows the applied index, and notifies watchers.
     pub(super) async fn watch_applied(self: Arc<Self>) {
         let mut applied = self.machine.applied();
         loop {

@@ -1,4 +1,4 @@
-//! What replicas tell each other before any of them leads: who they are, and which members they know.
+//! The greeting that replicas exchange before there is a leader: their identities and known members.
 
 use crate::server::Core;
 use serde::{Deserialize, Serialize};
@@ -6,18 +6,18 @@ use std::time::Duration;
 use tenfour_metadata_client::net::{ExpectedPeer, Identity as Introduction, Kind, Link, LinkError};
 use tenfour_types::{HostPort, Scaled};
 
-/// A replica answers within this.
+/// Timeout of a greeting request.
 pub(super) const GREET_TIMEOUT: Duration = Duration::from_millis(1500);
-/// Pause before one that did not answer is asked again.
+/// Delay before retrying an unresponsive replica.
 pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// What a replica says of itself.
+/// A replica's description of its own state.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Greeting {
-    /// It belongs to a cluster.
+    /// Whether the replica belongs to a bootstrapped cluster.
     pub(crate) is_bootstrapped: bool,
     pub(crate) index_groups: u16,
-    /// Members of group 0 as it knows them.
+    /// Ids and incarnations of the members of group 0, as known to the replica.
     pub(crate) members: Vec<(u64, u128)>,
 }
 
@@ -32,7 +32,7 @@ pub(super) fn greeting(core: &Core) -> Greeting {
     }
 }
 
-/// Who answers at an address, and what it knows.
+/// The identity and greeting of the replica at an address.
 pub(super) struct GreetedPeer {
     pub(super) id: u64,
     pub(super) incarnation: u128,
@@ -53,9 +53,9 @@ async fn greet_over(link: &Link) -> Result<GreetedPeer, LinkError> {
     Ok(GreetedPeer { id: connection.replica, incarnation: connection.incarnation, greeting })
 }
 
-/// Asks until there is an answer, and until whoever belongs to a cluster knows its members.
+/// Retries until the peer responds and, if it is bootstrapped, knows its members.
 pub(super) async fn wait_for_greeting(identity: &Introduction, address: &HostPort) -> Greeting {
-    // It remembers failures, and asks a stranger more and more seldom.
+    // Reuse one link, so that its backoff applies to a wrong peer.
     let link = Link::new(address.clone(), identity.clone(), ExpectedPeer::AnyReplica);
     loop {
         match greet_over(&link).await {

@@ -1,4 +1,4 @@
-//! The Raft groups of this replica: group 0, and the index groups that it has. These come by splits and from other replicas, and go there.
+//! The Raft groups on this replica: group 0 and the index groups that it hosts. Index groups are added by splits and moves, and removed by moves.
 
 use crate::raft::Group;
 use parking_lot::{Mutex, RwLock};
@@ -7,24 +7,23 @@ use std::sync::Arc;
 use tenfour_metadata_client::api::cluster::INDEX_GROUPS_MAX;
 use tenfour_types::MetaGroupId;
 
-/// By their numbers.
+/// The running groups, by id.
 pub(crate) struct Groups {
-    /// Always there.
     cluster_group: Arc<Group>,
     index_groups: RwLock<BTreeMap<u16, Arc<Group>>>,
     absent: Mutex<AbsentGroups>,
-    /// Held while one begins: its folder is its own.
+    /// Held while starting a group, for exclusive use of its directory.
     start_lock: tokio::sync::Mutex<()>,
 }
 
-/// Groups that do not run here.
+/// Groups that are not running on this replica.
 #[derive(Default)]
 struct AbsentGroups {
-    /// Those that this replica had once.
+    /// Groups that this replica used to host.
     departed: BTreeSet<u16>,
-    /// Of these, those of which nothing is left.
+    /// Departed groups whose data has been removed.
     cleaned_up: BTreeSet<u16>,
-    /// Those for which their leaders take it for a member.
+    /// Groups whose leaders consider this replica a member.
     requested: BTreeSet<u16>,
 }
 
@@ -40,7 +39,7 @@ impl Groups {
         }
     }
 
-    /// How many numbers there can be.
+    /// Returns the maximum number of groups.
     pub(super) fn capacity() -> usize {
         usize::from(INDEX_GROUPS_MAX) + 1
     }
@@ -57,7 +56,7 @@ impl Groups {
         }
     }
 
-    /// The turn to begin a group, if it may begin here still.
+    /// Takes the start lock. Returns `None` if the group is already running or awaits cleanup.
     pub(super) async fn lock_for_start(&self, number: u16) -> Option<tokio::sync::MutexGuard<'_, ()>> {
         let guard = self.start_lock.lock().await;
         let is_free = {
@@ -67,7 +66,7 @@ impl Groups {
         (is_free && self.get(number).is_none()).then_some(guard)
     }
 
-    /// One that has come.
+    /// Registers a started group.
     pub(super) fn add(&self, group: Group) {
         let (number, mut absent) = (group.id.0, self.absent.lock());
         absent.departed.remove(&number);
@@ -76,7 +75,7 @@ impl Groups {
         self.index_groups.write().insert(number, Arc::new(group));
     }
 
-    /// One that goes: nobody gets it any more.
+    /// Unregisters a departing group, so that lookups no longer find it.
     pub(super) fn remove(&self, number: u16) {
         let mut absent = self.absent.lock();
         absent.departed.insert(number);
@@ -84,28 +83,28 @@ impl Groups {
         self.index_groups.write().remove(&number);
     }
 
-    /// Nothing is left here of a group that has gone.
+    /// Records that a departed group's data has been removed.
     pub(super) fn mark_cleaned_up(&self, number: u16) {
         self.absent.lock().cleaned_up.insert(number);
     }
 
-    /// Groups that have gone, of which something is left.
+    /// Returns the departed groups that still have data here.
     pub(super) fn pending_cleanup(&self) -> Vec<MetaGroupId> {
         let absent = self.absent.lock();
         absent.departed.difference(&absent.cleaned_up).map(|group| MetaGroupId(*group)).collect()
     }
 
-    /// Whether this replica had a group that it has no more.
+    /// Whether this replica used to host the group.
     pub(super) fn has_departed(&self, number: u16) -> bool {
         self.absent.lock().departed.contains(&number)
     }
 
-    /// A leader speaks to this replica of a group that does not run here.
+    /// Records that a leader sent a message for a group that is not running here.
     pub(super) fn request_start(&self, number: u16) {
         self.absent.lock().requested.insert(number);
     }
 
-    /// Those that can begin here anew.
+    /// Returns the requested groups that can be started now.
     pub(super) fn startable(&self) -> Vec<MetaGroupId> {
         let absent = self.absent.lock();
         let can_start =

@@ -1,6 +1,6 @@
-//! What changed lately in the map, and in buckets and users: who follows them is told that, and not all of it.
+//! Recent changes to the map and the config, so that clients can receive deltas instead of full copies.
 //!
-//! Invariant: each step begins where the one before ended, and all together are smaller than half of what they change.
+//! Invariant: the steps are contiguous, and together are at most half the size of the full value.
 
 use serde::Serialize;
 use std::collections::VecDeque;
@@ -9,10 +9,10 @@ use tenfour_metadata_client::api::{Config, Delta};
 use tenfour_placement::{ClusterMap, MapDelta};
 use tenfour_types::{ConfigVersion, Epoch, Wire};
 
-/// Steps that are remembered, at most.
+/// Maximum number of steps retained.
 const STEPS_MAX: usize = 256;
 
-/// Between the versions that this replica has seen.
+/// Deltas between the versions that this replica has seen.
 #[derive(Default)]
 pub(super) struct History {
     map: Steps<MapDelta>,
@@ -35,7 +35,7 @@ impl<T> Default for Steps<T> {
 }
 
 impl History {
-    /// Nothing happens if it is the same map.
+    /// Records a map change. Does nothing if the epoch is unchanged.
     pub(super) fn add_map(&mut self, old: &ClusterMap, new: &ClusterMap) {
         if old.epoch != new.epoch {
             let change = MapDelta::between(old, new);
@@ -43,7 +43,7 @@ impl History {
         }
     }
 
-    /// Nothing happens if it is the same config.
+    /// Records a config change. Does nothing if the version is unchanged.
     pub(super) fn add_config(&mut self, old: &Config, new: &Config) {
         if old.version != new.version
             && let (Ok(old_bytes), Ok(new_bytes)) = (postcard::to_stdvec(old), postcard::to_stdvec(new))
@@ -53,19 +53,19 @@ impl History {
         }
     }
 
-    /// The steps from the map of an epoch to the newest; `None` when that epoch is not known any more.
+    /// Returns the deltas from epoch `known` to the newest, or `None` if the history has no step from that epoch.
     pub(super) fn map_since(&self, known: Epoch) -> Option<Vec<Arc<MapDelta>>> {
         self.map.since(known.0)
     }
 
-    /// The same of buckets and users.
+    /// Like `map_since`, for the config.
     pub(super) fn config_since(&self, known: ConfigVersion) -> Option<Vec<Arc<Delta>>> {
         self.config.since(known.0)
     }
 }
 
 impl<T: Serialize> Steps<T> {
-    /// `whole_bytes`: of what comes out.
+    /// `full_bytes` is the encoded size of the new value.
     fn add(&mut self, (from, to): (u64, u64), change: T, full_bytes: usize) {
         let Self(steps) = self;
         if steps.back().is_some_and(|last| last.to != from) {

@@ -1,8 +1,6 @@
-//! The cluster's level: the leader of group 0 raises it when everybody speaks a newer one.
+//! The cluster's feature level. The leader of group 0 raises it once all processes support a newer one.
 //!
-//! Everybody: the replicas, which it asks; the nodes in the map that are not out, by their heartbeats; and whoever else is connected
-//! to this replica, gateways above all, which come to every replica in turn. A node that is down is waited for: it may come back as it was.
-//! Who comes later with an older version is told so, instead of an answer that it might not understand.
+//! The leader queries the replicas, reads the heartbeats of all nodes that are not out, and checks the other clients connected to it: mainly gateways, which connect to every replica in turn. A down node blocks the upgrade, since it may return with its old version. An older process that connects afterwards gets a version error instead of responses that it might not understand.
 
 use crate::raft_types::Replica;
 use crate::server::Core;
@@ -17,18 +15,18 @@ use tenfour_placement::{ClusterMap, NodeState};
 use tenfour_types::{Level, NodeId, Scaled};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Nobody older has been connected for so long before the level is raised unasked: every gateway comes by in less.
+/// How long no older process may have been seen before the level is raised automatically. Every gateway connects within this period.
 const QUIET_PERIOD: Duration = Duration::from_secs(60);
 
-/// Who speaks what, as far as this replica has heard.
+/// The levels that other processes support, as known to this replica.
 #[derive(Default)]
 pub(super) struct Levels {
-    /// The cluster's, as far as this replica has applied it.
+    /// The cluster's level, as applied on this replica.
     cluster: AtomicU16,
     nodes: Mutex<BTreeMap<NodeId, Level>>,
-    /// Connections of clients that speak less than this process.
+    /// Number of connections from clients with a lower maximum level than this process.
     older_clients: AtomicUsize,
-    /// Who keeps the cluster from the newest level, once this replica has looked as the leader.
+    /// The processes that block an upgrade; `None` until this replica has checked as the leader.
     blockers: Mutex<Option<Vec<String>>>,
 }
 
@@ -49,7 +47,7 @@ impl Levels {
         self.cluster.fetch_max(level.0, Ordering::Relaxed);
     }
 
-    /// What is said to somebody who does not speak the cluster's level.
+    /// Returns the error message for a process that does not support the cluster's level.
     pub(super) fn refusal(&self, max_level: Level) -> Option<String> {
         let cluster = Level(self.cluster.load(Ordering::Relaxed));
         (max_level < cluster).then(|| {
@@ -62,7 +60,7 @@ impl Levels {
     }
 }
 
-/// A client's connection while it stands.
+/// Counts an older client's connection until dropped.
 pub(super) struct ClientGuard(Option<Arc<Core>>);
 
 impl ClientGuard {
@@ -123,7 +121,7 @@ async fn raise(core: &Core) {
     }
 }
 
-/// What these replicas speak; nothing of those that do not answer.
+/// Returns each replica's maximum level, or `None` for those that do not respond.
 async fn replica_levels(
     core: &Core,
     members: impl Iterator<Item = (&u64, &Replica)>,
@@ -146,7 +144,7 @@ pub(super) async fn lowest_level(core: &Core, plan: &BTreeMap<u64, Replica>) -> 
     all.and_then(|levels| levels.into_iter().min())
 }
 
-/// Who keeps the cluster from the newest level, in words.
+/// Describes the processes that keep the cluster from the newest level.
 fn upgrade_blockers(
     map: &ClusterMap,
     nodes: &BTreeMap<NodeId, Level>,

@@ -1,7 +1,6 @@
-//! One replica process of the metadata service: its stores, its Raft groups, and the listener that serves clients and peers.
+//! One replica process of the metadata service: its stores, its Raft groups, and the listener for clients and peers.
 //!
-//! It serves nothing but the metadata service, decides nothing by itself, and never exits: when a Raft core or a store died,
-//! [`MetadataServer::fatal`] says so and whoever runs the process ends it.
+//! The server runs only the metadata service, makes no decisions on its own, and never exits the process. If a Raft core or a store fails, [`MetadataServer::fatal`] resolves and the caller must exit.
 
 #[cfg(feature = "bench")]
 pub mod bench;
@@ -52,65 +51,59 @@ use tenfour_types::{ClusterId, HostPort, MetaGroupId};
 use tokio::sync::{Mutex, watch};
 use tokio::task::JoinSet;
 
-/// Of the log archive; it takes no more than a sixteenth of what its disk has free.
+/// Default size limit of the log archive. The archive also never uses more than a sixteenth of its disk's free space.
 pub const LOG_ARCHIVE_BYTES_DEFAULT: u64 = 4 << 30;
-/// How often the server looks whether a group died or its log wants a checkpoint.
+/// Interval between checks for failed groups and for logs that need a checkpoint.
 const MONITOR_INTERVAL: Duration = Duration::from_millis(500);
-/// A server that stops waits so long for its store to be released.
+/// How long shutdown waits for the store to be released.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(30);
 const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// What a replica has to know to start.
+/// Startup configuration of a replica.
 #[derive(Clone)]
 pub struct MetadataServerConfig {
-    /// Its id, from 1 on. Never used again once its store was lost.
+    /// Replica id, starting at 1. Never reused after the replica's store is lost.
     pub id: u64,
-    /// The cluster.
     pub cluster: ClusterId,
-    /// The cluster's secret.
+    /// The cluster's shared secret.
     pub cluster_key: ClusterKey,
-    /// Where to listen.
     pub listen: SocketAddr,
-    /// All replicas that are known, with this one, and where the others reach them.
+    /// Advertised addresses of all known replicas, including this one.
     pub peers: BTreeMap<u64, HostPort>,
-    /// Where replicas were seen since `peers` was written: they are asked as well.
+    /// Replica addresses discovered since `peers` was written. They are contacted too.
     pub discovered_peers: Vec<HostPort>,
-    /// Its own folder.
+    /// Data directory.
     pub dir: PathBuf,
-    /// How many groups the object index is divided into when the cluster is begun. More come by splits.
+    /// Number of index groups at bootstrap. Splits add more later.
     pub index_groups: u16,
-    /// This replica may begin a brand-new cluster, of all `peers`, when none of them nor its folder knows of one.
+    /// Allows this replica to bootstrap a new cluster of all `peers`, if neither they nor its data directory know of an existing one.
     pub bootstrap: bool,
-    /// Files outside `dir` that say that the cluster was begun: made by each replica of it, which begins it no second time while one of them
-    /// is there.
+    /// Marker files outside `dir`, which each replica creates once the cluster is bootstrapped. A replica never bootstraps again while one of them exists.
     pub bootstrap_markers: Vec<PathBuf>,
-    /// When its store is lost or damaged, this replica joins again, unasked, under an id that it chooses, and takes the place of the one that
-    /// it was. `id` is then only its first.
+    /// If the store is lost or damaged, rejoin automatically under a newly chosen id and replace the old member. `id` is then only the initial id.
     pub replace_lost: bool,
-    /// The first user of a brand-new cluster, which is not begun without one.
+    /// The first user of a new cluster. Required for bootstrap.
     pub root_user: Option<User>,
-    /// A node that was silent for so long is suspected, unless it is down by then.
+    /// Silence after which a node is shown as suspect, unless it is already down.
     pub node_suspect_after: Duration,
-    /// A node that was silent for so long is marked down.
+    /// Silence after which a node is marked down.
     pub node_down_after: Duration,
-    /// A node that is down and was silent for so long is taken out, and its shards are rebuilt elsewhere; `None`: not without being
-    /// told.
+    /// Silence after which a down node is marked out and its shards are rebuilt elsewhere. `None` leaves this to the operator.
     pub node_out_after: Option<Duration>,
-    /// The lease of a gateway that was silent for so long is ended, so that it holds nothing back any more; `None`: not without being told.
+    /// Silence after which a gateway's lease is ended, so that it no longer blocks garbage collection. `None` leaves this to the operator.
     pub gateway_out_after: Option<Duration>,
-    /// The clocks of Raft.
+    /// Raft timeouts and intervals.
     pub timing: RaftTiming,
-    /// Entries that a group's log keeps below its last checkpoint, for replicas that are a moment behind.
+    /// Number of log entries that a group keeps below its last checkpoint, for slightly lagging replicas.
     pub log_retained_entries: u64,
-    /// Bytes that are kept of what has left the logs of all groups, for replicas that were away, where the disk has room: who lacks no more than that
-    /// needs no snapshot.
+    /// Maximum bytes of purged log entries archived across all groups, disk space permitting. A returning replica that lags by less needs no snapshot.
     pub log_archive_bytes: u64,
-    /// Says what machines are given that have a token to join; `None`: nothing.
+    /// Builds the response for machines that present a join token. With `None`, they receive nothing.
     pub join_handler: Option<JoinHandler>,
 }
 
 impl MetadataServerConfig {
-    /// A configuration with the default number of index groups and default times, that begins no cluster.
+    /// Returns a configuration with the default index group count and timeouts, and with bootstrap disabled.
     pub fn new(
         id: u64,
         cluster: ClusterId,
@@ -143,7 +136,7 @@ impl MetadataServerConfig {
         }
     }
 
-    /// Where the other replicas are, or may be.
+    /// Returns the configured and discovered addresses of the other replicas.
     fn other_peers(&self) -> Vec<HostPort> {
         let configured = self.peers.iter().filter(|(id, _)| **id != self.id).map(|(_, address)| address);
         let discovered_peers = self
@@ -154,22 +147,22 @@ impl MetadataServerConfig {
     }
 }
 
-/// What all parts of a running replica share.
+/// State shared by all parts of a running replica.
 pub(crate) struct Core {
     id: u64,
     incarnation: u128,
     peers: BTreeMap<u64, HostPort>,
-    /// Where the other replicas are, or may be.
+    /// Configured and discovered addresses of the other replicas.
     other_peers: Vec<HostPort>,
     silence_limits: SilenceLimits,
     identity: Introduction,
     hello: Hello,
     links: Arc<PeerLinks>,
     groups: Groups,
-    /// The index groups that this replica knew of when it started.
+    /// The index groups known at startup.
     known_groups: Vec<MetaGroupId>,
     cluster: Arc<Cluster>,
-    /// Of each group, held while its voters change.
+    /// One lock per group, held during a membership change.
     membership_locks: Vec<Mutex<()>>,
     incoming_snapshots: IncomingSnapshots,
     exports: Exports,
@@ -188,7 +181,7 @@ enum InitialiseError {
 }
 
 impl Core {
-    /// A group that runs here.
+    /// Returns the group if this replica hosts it.
     fn group(&self, group: u16) -> Option<Arc<Group>> {
         self.groups.get(group)
     }
@@ -197,34 +190,34 @@ impl Core {
         self.groups.cluster_group()
     }
 
-    /// The index groups that this replica knew of when it started, wherever they are.
+    /// Returns the index groups known at startup, including those hosted elsewhere.
     fn index_groups(&self) -> impl Iterator<Item = MetaGroupId> + '_ {
         self.known_groups.iter().copied()
     }
 
-    /// A member of group 0 as this replica knows it.
+    /// Looks up a member of group 0 in the local membership.
     fn member(&self, id: u64) -> Option<Replica> {
         self.cluster_group().member(id)
     }
 
-    /// Where all members are, as this replica knows them.
+    /// Returns the addresses of all members of group 0, from the local membership.
     fn replicas(&self) -> Vec<HostPort> {
         addresses_of(&self.cluster_group().raft.metrics().borrow())
     }
 
-    /// The leader of a group as this replica knows it, and where it is.
+    /// Returns the id and address of a group's last known leader.
     fn leader_of(&self, group: u16) -> Option<(u64, String)> {
         let leader = self.group(group)?.leader()?;
         Some((leader, self.member(leader).map(|replica| replica.address).unwrap_or_default()))
     }
 
-    /// Whether a group that is not here comes by a split, and not from other replicas.
+    /// Returns whether a missing group will be created here by a split, rather than copied from other replicas.
     fn is_created_by_split(&self, view: &ClusterView, group: MetaGroupId) -> bool {
         let may_have = |all: &Locations| all.may_host(group, self.id);
         !self.groups.has_departed(group.0) && view.locations.as_ref().is_none_or(may_have)
     }
 
-    /// Begins a group that has no log yet; one that has stays as it is.
+    /// Initializes a group that has no log yet. Does nothing if it has one.
     async fn initialise(&self, group: u16, plan: BTreeMap<u64, Replica>) -> Result<(), InitialiseError> {
         let Some(group) = self.group(group) else { return Err(InitialiseError::NoSuchGroup) };
         match group.raft.initialize(plan).await {
@@ -237,7 +230,7 @@ impl Core {
         self.group(group).is_some_and(|group| group.leader() == Some(self.id))
     }
 
-    /// A task that panics ends the process: what it did would not be done any more, and nobody would notice.
+    /// Runs `task` and treats a panic as fatal, since its work would otherwise stop unnoticed.
     async fn supervise(self: Arc<Self>, name: &'static str, task: impl Future<Output = ()>) {
         let _guard = PanicGuard { core: self, name };
         task.await;
@@ -257,7 +250,7 @@ fn addresses_of(metrics: &RaftMetrics<u64, Replica>) -> Vec<HostPort> {
     members.filter_map(|(_, replica)| replica.address.parse().ok()).collect()
 }
 
-/// Told when its task panics.
+/// Reports a fatal error if dropped during a panic.
 struct PanicGuard {
     core: Arc<Core>,
     name: &'static str,
@@ -271,7 +264,7 @@ impl Drop for PanicGuard {
     }
 }
 
-/// A running replica: all its groups.
+/// A running replica with all its groups.
 pub struct MetadataServer {
     core: Arc<Core>,
     database: Arc<Database>,
@@ -281,17 +274,16 @@ pub struct MetadataServer {
 }
 
 impl MetadataServer {
-    /// Opens the folder, starts the groups and the listener, and begins the cluster if it is told to and may.
+    /// Opens the data directory, starts the groups and the listener, and bootstraps the cluster if that is configured and safe.
     pub fn start(config: MetadataServerConfig) -> BoxFuture<'static, Result<Self, StartError>> {
         Box::pin(start::start(config))
     }
 
-    /// Where it listens.
     pub fn local_addr(&self) -> SocketAddr {
         self.local_addr
     }
 
-    /// Resolves, with the reason, when a Raft core, a store or a task of the replica died: the process must exit, and may be started again.
+    /// Resolves with the reason when a Raft core, store or task has failed. The process must then exit, and may be restarted.
     pub async fn fatal(&self) -> String {
         let mut fatal = self.core.fatal.subscribe();
         match fatal.wait_for(Option::is_some).await {
@@ -300,7 +292,7 @@ impl MetadataServer {
         }
     }
 
-    /// Where the replicas are, once there are some and they are not where `known` says.
+    /// Waits until the list of replica addresses is non-empty and differs from `known`, and returns it.
     pub async fn wait_for_replica_change(&self, known: &[HostPort]) -> Vec<HostPort> {
         let mut metrics = self.core.cluster_group().raft.metrics();
         let has_changed = |found: &Vec<HostPort>| !found.is_empty() && found != known;
@@ -313,14 +305,14 @@ impl MetadataServer {
         }
     }
 
-    /// Makes the tables durable and lets go of the logs below them, as happens by itself from time to time.
+    /// Flushes the tables and purges the logs up to them. This also happens periodically.
     pub async fn checkpoint(&self) {
         for group in self.core.groups.iter() {
             group.checkpoint().await;
         }
     }
 
-    /// Stops: connections end, groups stop, the store is released. What was acknowledged is durable already.
+    /// Closes connections, stops the groups and releases the store. All acknowledged writes are already durable.
     pub fn shutdown(self) -> BoxFuture<'static, ()> {
         Box::pin(self.stop())
     }
@@ -334,8 +326,7 @@ impl MetadataServer {
         core.links.close();
         let tables: Vec<_> = core.groups.iter().map(|group| group.machine.tables()).collect();
         drop(core);
-        // Work that had begun on a thread of its own ends by itself. Who lets go of a store last closes it, and that is to be done when this returns:
-        // the folder may be opened again at once.
+        // Blocking tasks that have started run to completion, and the last reference to a store closes it. Wait for that, since the caller may reopen the directory immediately.
         let released = async {
             while tables.iter().any(Tables::is_in_use) {
                 tokio::time::sleep(RELEASE_POLL_INTERVAL).await;

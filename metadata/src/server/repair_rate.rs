@@ -1,13 +1,13 @@
-//! How fast shards come to be where they belong, measured over the last minute from what nodes tell of their repair.
+//! Repair throughput over the last minute, computed from the progress that nodes report.
 //!
-//! What a node had done before it was first heard of does not count, and one that restarted counts from nothing.
+//! Bytes repaired before a node's first report do not count. After a restart, a node's counter starts from zero.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
 use tenfour_types::NodeId;
 
 const WINDOW: Duration = Duration::from_secs(60);
-/// Shorter than this says nothing.
+/// Minimum window for a meaningful rate.
 const WINDOW_MIN: Duration = Duration::from_secs(3);
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -15,7 +15,7 @@ const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) struct RepairRate {
     last_reported: BTreeMap<NodeId, u64>,
     total: u64,
-    /// At most one a second, of the last minute.
+    /// Samples of `total` from the last minute, at most one per second.
     samples: VecDeque<(Instant, u64)>,
 }
 
@@ -35,9 +35,9 @@ impl RepairRate {
         }
     }
 
-    /// Bytes a second; `None` while that is not known, or nothing has moved.
+    /// Returns bytes per second, or `None` if the rate is unknown or zero.
     pub(super) fn per_second(&self) -> Option<u64> {
-        // The time in which nothing had moved yet does not count.
+        // Exclude the idle time before repair started.
         let (last, first) = (self.samples.back()?, self.samples.front()?.1);
         let started = self.samples.iter().rev().find(|(_, total)| *total == first)?;
         let took = last.0.saturating_duration_since(started.0);

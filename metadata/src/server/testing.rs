@@ -1,4 +1,4 @@
-//! Replicas in one process, for tests that look into them.
+//! In-process replicas for tests that inspect their internals.
 
 use crate::server::{MetadataServer, MetadataServerConfig};
 use parking_lot::Mutex;
@@ -15,7 +15,7 @@ pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 static PORTS: Mutex<BTreeSet<u16>> = Mutex::new(BTreeSet::new());
 
-/// On a loopback host of this process's own, where nobody else takes the port, and at a port that was not given out before.
+/// Returns a port not returned before, on a loopback address specific to this process, so that other processes do not take it.
 pub(crate) fn free_address() -> SocketAddr {
     let [.., high, middle, low] = std::process::id().to_be_bytes();
     let host = Ipv4Addr::new(127, 1 + high % 250, middle, low.max(1));
@@ -27,7 +27,7 @@ pub(crate) fn free_address() -> SocketAddr {
     }
 }
 
-/// The first one begins a cluster of all its peers.
+/// Starts a replica. Replica 1 bootstraps a cluster of all its peers.
 pub(crate) async fn start(id: u64, peers: &BTreeMap<u64, SocketAddr>, dir: &Path) -> MetadataServer {
     let (cluster, key) = (ClusterId([1; 16]), ClusterKey::from_bytes([7; 32]));
     let replica_dir = dir.join(format!("{id}"));

@@ -1,8 +1,6 @@
-//! What must hold of any commands and rows: the fuzz targets of the state machine, which plain tests replay over `fuzz/corpus`.
+//! Fuzz targets for the state machine's commands and rows. Ordinary tests replay them over `fuzz/corpus`.
 //!
-//! A command that panics, or makes a table corrupt, stops every replica at the same log entry, for ever: so whatever a client can
-//! send, in whatever order, is answered. Each function takes any bytes, panics where a promise is broken, and returns whether
-//! something in them was understood.
+//! A command that panics or corrupts a table stops every replica at the same log entry, permanently, so any sequence of commands that a client can send must get replies. Each function takes arbitrary bytes, panics if an invariant is violated, and returns whether any of the input could be decoded.
 
 use super::rows::{
     self, BucketFence, CompletedRow, CompletedVersionRow, GroupHead, LeaseRow, ManifestHead, PartHead,
@@ -20,19 +18,19 @@ use tenfour_metadata_client::api::{ClusterEnvelope, Envelope, User};
 use tenfour_types::{CommandId, ConfigVersion, LeaseId, Manifest, MetaGroupId, StripeRow};
 
 const GROUP: MetaGroupId = MetaGroupId(1);
-/// Steps of one input: enough for a story, few enough for many inputs a second.
+/// Maximum steps per input: enough for a scenario, and few enough to run many inputs per second.
 const STEPS_MAX: usize = 48;
-/// Longest key that every store takes.
+/// Longest key that every store accepts.
 const KEY_BYTES_MAX: usize = u16::MAX as usize;
-/// What first byte of a step makes it a query; any other is a command.
+/// The first byte of a step says whether it is a query or a command.
 const QUERY: u8 = 0;
 const COMMAND: u8 = 1;
-/// Above these, planning a map takes too long to be done millions of times.
+/// Above these limits, planning a map is too slow for millions of runs.
 const GROUPS_MAX: u32 = 8;
 const INDEX_GROUPS_MAX: u16 = 4;
 const NODES_MAX: usize = 24;
 
-/// Commands and queries of an index group: steps, one after the other, on a group with the leases 1 and 2.
+/// Runs a sequence of commands and queries against an index group that has leases 1 and 2.
 pub fn index_commands(mut bytes: &[u8]) -> bool {
     let mut replica = Replica::new();
     for (number, lease) in [(1, LeaseId(1)), (2, LeaseId(2))] {
@@ -60,7 +58,7 @@ pub fn index_commands(mut bytes: &[u8]) -> bool {
     decoded_steps > 0
 }
 
-/// Commands of the cluster group, one after the other; an index group takes every fence that they make.
+/// Runs a sequence of commands against group 0, and applies the resulting fences to an index group.
 pub fn cluster_commands(mut bytes: &[u8]) -> bool {
     let (mut group_0, mut replica) = (MemoryTable::default(), Replica::new());
     let mut decoded_steps = 0;
@@ -102,7 +100,7 @@ fn takes_too_long(command: &ClusterCommand, group_0: &MemoryTable) -> bool {
     }
 }
 
-/// Carries the fences of the group to its tables, as the driver does.
+/// Applies the group's pending fences to its tables, as the driver does.
 fn apply_fences(group_0: &mut MemoryTable, replica: &mut Replica) {
     let pending = pending_fences(group_0, GROUP, usize::MAX).unwrap_or_default();
     let Some(last) = pending.last().map(|(number, _)| *number) else { return };
@@ -126,7 +124,7 @@ impl Replica {
         Self { table, index: 0 }
     }
 
-    /// A fence that group 0 made: it is never refused.
+    /// Applies a fence from group 0, which must never be rejected.
     fn fence(&mut self, number: u64, fence: Fence) {
         let id = CommandId { lease: LeaseId(0), sequence: 0 };
         let command = IndexCommand::Fence { number, fence };
@@ -134,7 +132,7 @@ impl Replica {
         assert!(reply.is_ok(), "fence {number} was rejected: {reply:?}");
     }
 
-    /// What succeeded once has the same reply again, and changes nothing.
+    /// Checks that repeating a successful command returns the same reply and changes nothing.
     fn send_twice(&mut self, envelope: &Envelope<IndexCommand>) {
         let (first, _) = self.send(envelope);
         let is_client_command = !matches!(
@@ -151,7 +149,7 @@ impl Replica {
         }
     }
 
-    /// The reply, and how many rows were written.
+    /// Returns the reply and the number of rows written.
     fn send(&mut self, envelope: &Envelope<IndexCommand>) -> (IndexReply, usize) {
         self.index += 1;
         let mut overlay = Overlay::new(&self.table);
@@ -169,7 +167,7 @@ impl Replica {
     }
 }
 
-/// Rows and keys of the tables; the first byte says which.
+/// Checks that table rows and keys round-trip. The first byte selects the type.
 pub fn rows(bytes: &[u8]) -> bool {
     let kinds: [fn(&[u8]) -> bool; 18] = [
         round_trips::<GroupHead>,
@@ -221,7 +219,7 @@ fn upload_key(key: &[u8]) -> bool {
     })
 }
 
-/// The row of a version. One that was stored when there were fewer attributes may become longer.
+/// Checks a version row. A row stored with fewer attributes may grow when re-encoded.
 fn version(bytes: &[u8]) -> bool {
     let Ok(row) = VersionRow::decode(bytes) else { return false };
     let encoded = row.encode().unwrap_or_default();
@@ -275,7 +273,7 @@ mod tests {
         Versioning,
     };
 
-    /// A version of a bucket that keeps them, of which somebody is to be told.
+    /// A new version in a versioned bucket, with an event notification.
     fn new_version(attributes: Attributes, kind: EventKind) -> NewVersion {
         let [user, address, request, bucket, owner, rule, target] =
             ["root", "::1", "R1", "b", "root", "all", "queue"].map(str::to_owned);
@@ -290,7 +288,7 @@ mod tests {
         }
     }
 
-    /// What became of versions, and every way to ask for them.
+    /// A seed with the commands that change versions and all queries that read them.
     fn versions() -> Vec<u8> {
         let locked = Attributes {
             tags: vec![("a".into(), "b".into())],
@@ -324,7 +322,7 @@ mod tests {
             let (bucket, key, version, notice) = (BUCKET, key("k"), Some(VersionRef::Null), None);
             command(sequence, IndexCommand::ChangeAttributes { bucket, key, version, change, notice })
         };
-        // Two fences come first, and the object, which is sent twice.
+        // The id accounts for two fences and the first PUT, which is sent twice.
         let (first, bucket) = (VersionId { order: 5, nonce: 1 << 40 }, BUCKET);
         let request = |bucket, delimiter: Option<&str>, after| {
             let delimiter = delimiter.map(str::to_owned);
@@ -383,7 +381,7 @@ mod tests {
         ])
     }
 
-    /// An upload that becomes a version.
+    /// A seed in which a multipart upload completes as a version.
     fn completed_version() -> Vec<u8> {
         let upload = UploadId(id(1, 1));
         let complete = |sequence| {
@@ -562,7 +560,7 @@ mod tests {
                 },
             ),
         ]);
-        // What once stopped every replica: a client may name any fence.
+        // Regression: a client can send any fence, and this one used to stop every replica.
         let short_slots = sequence_of(&[fence(3, Fence::Slots(vec![GROUP])), put(1, "k", 5)]);
         let conditions = [Precondition::Absent, Precondition::Present, Precondition::Match(vec![etag(1)])];
         let conditions: Vec<_> = (1..)

@@ -1,6 +1,6 @@
-//! Where rows are: the keys of each space. All numbers big-endian, so that the order of bytes is the order of what they name.
+//! Row keys of each space. All numbers are big-endian, so that byte order matches numeric order.
 //!
-//! A key that is followed by something else is escaped (0x00 becomes 0x00 0xff, and 0x00 0x00 ends it), which keeps its order.
+//! An object key followed by other fields is escaped in an order-preserving way: 0x00 becomes 0x00 0xff, and 0x00 0x00 terminates it.
 
 use tenfour_metadata_client::api::index::StripeSelector;
 use tenfour_types::{
@@ -8,9 +8,9 @@ use tenfour_types::{
     UploadId, VersionId,
 };
 
-/// Rows of `Space::State`: the first byte says which.
+/// First key byte of the rows in `Space::State`.
 pub(super) mod tag {
-    /// Index group: `Head`.
+    /// Index group: the `GroupHead`.
     pub(in crate::state) const HEAD: u8 = 1;
     /// Index group: the metadata group of each key slot, two bytes each.
     pub(in crate::state) const SLOTS: u8 = 2;
@@ -18,21 +18,21 @@ pub(super) mod tag {
     pub(in crate::state) const LEASE: u8 = 3;
     /// Index group: bucket → `BucketFence`.
     pub(in crate::state) const BUCKET: u8 = 4;
-    /// Index group: epoch, placement group, shard → its target before and since.
+    /// Index group: epoch, placement group, shard → its old and new target.
     pub(in crate::state) const MOVE: u8 = 5;
     /// Index group: the epochs whose moves are kept.
     pub(in crate::state) const MOVE_EPOCHS: u8 = 6;
     /// Index group: a stripe whose row has overrides.
     pub(in crate::state) const OVERRIDDEN: u8 = 7;
-    /// Index group: a target that takes no shards any more.
+    /// Index group: a target that no longer accepts shards.
     pub(in crate::state) const CLOSED_TARGET: u8 = 8;
-    /// Index group: a selector, and a stripe that it finds.
+    /// Index group: selector, stripe (an entry of the secondary index).
     pub(in crate::state) const STRIPE_INDEX: u8 = 9;
-    /// Index group: how far the secondary index of the stripe table is complete.
+    /// Index group: backfill progress of the stripe table's secondary index.
     pub(in crate::state) const STRIPE_INDEX_PROGRESS: u8 = 10;
-    /// Index group: what time it is, milliseconds since 1970.
+    /// Index group: cluster time, in milliseconds since the Unix epoch.
     pub(in crate::state) const TIME: u8 = 11;
-    /// Index group: target, number → `Event` that waits to be delivered.
+    /// Index group: target, number → undelivered `Event`.
     pub(in crate::state) const EVENT: u8 = 12;
     /// Index group: the `Outbox` of events.
     pub(in crate::state) const OUTBOX: u8 = 13;
@@ -40,24 +40,24 @@ pub(super) mod tag {
     pub(in crate::state) const LIFECYCLE: u8 = 14;
     /// Index group: bucket → `BucketUsage`.
     pub(in crate::state) const USAGE: u8 = 15;
-    /// Index group: how far the rows are `Counted`.
+    /// Index group: the `CountProgress` of the usage backfill.
     pub(in crate::state) const COUNT_PROGRESS: u8 = 16;
-    /// Index group: the `LeavingKeys` keys, while it is about to be split.
+    /// Index group: the `LeavingKeys` of a pending split.
     pub(in crate::state) const LEAVING: u8 = 17;
-    /// Index group: bucket → `BucketUsage` of the keys that leave, or have left.
+    /// Index group: bucket → `BucketUsage` of the keys that a split moves or has moved.
     pub(in crate::state) const LEAVING_USAGE: u8 = 18;
-    /// Index group: how far the rows of the leaving keys are `Counted`.
+    /// Index group: the `CountProgress` of the leaving keys.
     pub(in crate::state) const LEAVING_COUNTED: u8 = 19;
-    /// Index group: the version of the config since which the groups are those of the slots; none before the first split.
+    /// Index group: the config version of the current slot assignment; absent before the first split.
     pub(in crate::state) const GROUPING_VERSION: u8 = 20;
-    /// Index group: the groups that it came out of, whose stripes it may name.
+    /// Index group: the groups it was split from, whose stripes it may reference.
     pub(in crate::state) const ANCESTORS: u8 = 21;
-    /// Index group: how far rows of keys that are another group's are removed, while there are some.
+    /// Index group: the `TrimProgress`, while foreign rows remain.
     pub(in crate::state) const TRIM: u8 = 22;
-    /// Index group: a group that came out of it → the log index at which.
+    /// Index group: child group → log index of the split.
     pub(in crate::state) const SPLIT_AT: u8 = 23;
 
-    /// Cluster group: `Identity`.
+    /// Cluster group: the `ClusterIdentity`.
     pub(in crate::state) const IDENTITY: u8 = 32;
     /// Cluster group: `Counters`.
     pub(in crate::state) const COUNTERS: u8 = 33;
@@ -71,45 +71,45 @@ pub(super) mod tag {
     pub(in crate::state) const HOLDER: u8 = 37;
     /// Cluster group: number → `Fence`.
     pub(in crate::state) const FENCE: u8 = 38;
-    /// Cluster group: index group → the fence up to which it has committed.
+    /// Cluster group: index group → the last fence it has committed.
     pub(in crate::state) const FENCE_DONE: u8 = 39;
-    /// Cluster group: number → the id whose reply is kept.
+    /// Cluster group: sequence number → id of a command whose reply is kept.
     pub(in crate::state) const REPLY_ORDER: u8 = 40;
-    /// Cluster group: a lost target → the id of the one in its place.
+    /// Cluster group: lost target → id of its replacement.
     pub(in crate::state) const REPLACED: u8 = 41;
-    /// Cluster group: placement group, shard → the epoch in which the slot moved last, as long as it is not whole.
+    /// Cluster group: placement group, shard → the epoch of the slot's last move, until it is repaired.
     pub(in crate::state) const SLOT_MOVED: u8 = 42;
-    /// Cluster group: the `Founding`.
+    /// Cluster group: the `StateMark`.
     pub(in crate::state) const BOOTSTRAP_MARK: u8 = 43;
-    /// Cluster group: the cluster's `Level`; the first where there is none.
+    /// Cluster group: the cluster's `Level`; absent means the first level.
     pub(in crate::state) const LEVEL: u8 = 48;
     /// Cluster group: the `Backups`.
     pub(in crate::state) const BACKUPS: u8 = 52;
-    /// Cluster group: the highest number of a backup when the state was restored.
+    /// Cluster group: the highest backup number at the time of the last restore.
     pub(in crate::state) const BACKUPS_BEFORE: u8 = 53;
     /// Cluster group: a node that was removed.
     pub(in crate::state) const REMOVED_NODE: u8 = 44;
     /// Cluster group: a target that was removed with its node.
     pub(in crate::state) const REMOVED_TARGET: u8 = 45;
-    /// Cluster group: the `Pace`.
+    /// Cluster group: the `RebalanceRate`.
     pub(in crate::state) const REBALANCE_RATE: u8 = 46;
-    /// Cluster group: the number of the last wish for a scrub.
+    /// Cluster group: the number of the last scrub request.
     pub(in crate::state) const SCRUB: u8 = 49;
     /// Cluster group: bucket → its `BucketSettings`.
     pub(in crate::state) const SETTINGS: u8 = 50;
-    /// Cluster group: what time it is, milliseconds since 1970.
+    /// Cluster group: cluster time, in milliseconds since the Unix epoch.
     pub(in crate::state) const CLUSTER_TIME: u8 = 51;
-    /// Cluster group: a document of IAM's, with its name.
+    /// Cluster group: an IAM document and its name.
     pub(in crate::state) const IDENTITY_DOCUMENT: u8 = 54;
-    /// Cluster group: the number of their last change.
+    /// Cluster group: the revision of the last identity change.
     pub(in crate::state) const IDENTITIES: u8 = 55;
     /// Cluster group: bucket → the revision of its shares, if it has had a quota.
     pub(in crate::state) const SHARES: u8 = 56;
-    /// Cluster group: how the index is divided since its first split.
+    /// Cluster group: the `SlotAssignment`, after the first split.
     pub(in crate::state) const GROUPING: u8 = 57;
-    /// Cluster group: the split that is under way.
+    /// Cluster group: the split in progress.
     pub(in crate::state) const SPLIT: u8 = 58;
-    /// Cluster group: with how many objects a group is split.
+    /// Cluster group: the object count above which a group is split.
     pub(in crate::state) const OBJECTS_MAX: u8 = 59;
     /// Cluster group: the `FullBackups`.
     pub(in crate::state) const FULL_BACKUPS: u8 = 60;
@@ -125,11 +125,11 @@ pub(super) mod tag {
     pub(in crate::state) const OWNER_USAGE: u8 = 73;
 }
 
-/// Rows of `Space::Uploads`: the first byte says which.
+/// First key byte of the rows in `Space::Uploads`.
 pub(super) mod upload_tag {
     /// In progress.
     pub(in crate::state) const OPEN: u8 = 0;
-    /// Completed, and the object that it became is not yet let go.
+    /// Completed; kept until the resulting object is released.
     pub(in crate::state) const COMPLETED: u8 = 1;
 }
 
@@ -145,7 +145,7 @@ pub(super) fn state_text(tag: u8, text: &str) -> Vec<u8> {
     tagged(tag, text.as_bytes())
 }
 
-/// An event for a target; without a number, where those of the target begin.
+/// Key of a target's event. Without a number, the prefix of all its events.
 pub(super) fn event(target: &str, number: Option<u64>) -> Vec<u8> {
     let mut key = state(tag::EVENT);
     escape(&mut key, target);
@@ -162,7 +162,7 @@ pub(super) fn bucket_fence(bucket: BucketId) -> Vec<u8> {
     state_number(tag::BUCKET, bucket.0)
 }
 
-/// Where a group came out of this one.
+/// Key of the log index at which `child` was split off.
 pub(super) fn split_at(child: MetaGroupId) -> Vec<u8> {
     tagged(tag::SPLIT_AT, &child.0.to_be_bytes())
 }
@@ -193,7 +193,7 @@ pub(super) fn removed_target(target: TargetId) -> Vec<u8> {
     tagged(tag::REMOVED_TARGET, &target.0.to_be_bytes())
 }
 
-/// The mark of a stripe that has overrides.
+/// Key that marks a stripe as having overrides.
 pub(super) fn overridden(stripe: StripeId) -> Vec<u8> {
     tagged(tag::OVERRIDDEN, &stripe.to_bytes())
 }
@@ -204,7 +204,7 @@ pub(super) fn parse_overridden(key: &[u8]) -> Option<StripeId> {
     Some(StripeId::from_bytes(id.try_into().ok()?))
 }
 
-/// A stripe that a selector finds; without one, where these begin. The order is that of selectors, then that of stripes.
+/// Key of a secondary index entry. Without a stripe, the prefix of the selector's entries. Sorts by selector, then by stripe.
 pub(super) fn stripe_index(selector: StripeSelector, stripe: Option<StripeId>) -> Vec<u8> {
     let (kind, number, index) = match selector {
         StripeSelector::Group(group) => (0, group.0, None),
@@ -218,7 +218,7 @@ pub(super) fn stripe_index(selector: StripeSelector, stripe: Option<StripeId>) -
     key
 }
 
-/// The inverse of [`stripe_index`], with a stripe.
+/// The inverse of [`stripe_index`], for a complete key.
 pub(super) fn parse_stripe_index(key: &[u8]) -> Option<(StripeSelector, StripeId)> {
     let (&[tag::STRIPE_INDEX, kind], rest) = key.split_first_chunk()? else { return None };
     let (&number, rest) = rest.split_first_chunk()?;
@@ -235,7 +235,7 @@ pub(super) fn parse_stripe_index(key: &[u8]) -> Option<(StripeSelector, StripeId
     Some((selector, StripeId::from_bytes(stripe.try_into().ok()?)))
 }
 
-/// Moves of an epoch; with a placement group, those of the group; with a shard, the one.
+/// Key prefix of an epoch's moves, optionally narrowed to a placement group, and further to one shard.
 pub(super) fn moves(epoch: Epoch, group: Option<GroupId>, index: Option<ShardIndex>) -> Vec<u8> {
     let mut key = state_number(tag::MOVE, epoch.0);
     key.extend(group.into_iter().flat_map(|group| group.0.to_be_bytes()));
@@ -243,7 +243,7 @@ pub(super) fn moves(epoch: Epoch, group: Option<GroupId>, index: Option<ShardInd
     key
 }
 
-/// The inverse of [`moves`], whole.
+/// The inverse of [`moves`], for a complete key.
 pub(super) fn parse_move(key: &[u8]) -> Option<(Epoch, GroupId, ShardIndex)> {
     let (&tag::MOVE, rest) = key.split_first()? else { return None };
     let (&epoch, rest) = rest.split_first_chunk::<8>()?;
@@ -266,7 +266,7 @@ pub(super) fn parse_command(key: &[u8]) -> Option<CommandId> {
     Some(CommandId { lease: LeaseId(u64::from_be_bytes(lease)), sequence })
 }
 
-/// An object; with an empty key or a prefix, where to begin to look for some.
+/// Key of a current object. With an empty or partial `key`, a prefix for scans.
 pub(super) fn object(bucket: BucketId, key: &str) -> Vec<u8> {
     let mut out = Vec::with_capacity(8 + key.len() + 1);
     out.extend_from_slice(&bucket.0.to_be_bytes());
@@ -274,17 +274,17 @@ pub(super) fn object(bucket: BucketId, key: &str) -> Vec<u8> {
     out
 }
 
-/// Beside the objects of a bucket are the versions that are not, or no longer, the current object: under the bucket's number with this bit.
+/// Set in the bucket id of the row keys of noncurrent versions and delete markers.
 const NONCURRENT_BIT: u64 = 1 << 62;
-/// And with this one, where the null version of a key is among them.
+/// Set in the bucket id of the rows that point to a key's noncurrent null version.
 const NULL_VERSION_BIT: u64 = 1 << 61;
 
-/// Whether a bucket can have this number: those of the versions are none.
+/// Whether this is a valid bucket id, and not one of the ranges reserved for versions.
 pub(super) fn is_bucket(bucket: BucketId) -> bool {
     bucket.0 < NULL_VERSION_BIT
 }
 
-/// A version that is not the current object. The newest of a key comes first.
+/// Key of a noncurrent version. Versions of a key sort newest first.
 pub(super) fn noncurrent(bucket: BucketId, key: &str, id: VersionId) -> Vec<u8> {
     let mut out = noncurrent_of_key(bucket, key);
     out.extend_from_slice(&(!id.order).to_be_bytes());
@@ -292,14 +292,14 @@ pub(super) fn noncurrent(bucket: BucketId, key: &str, id: VersionId) -> Vec<u8> 
     out
 }
 
-/// Where those of exactly this key begin.
+/// Prefix of the noncurrent versions of exactly this key.
 pub(super) fn noncurrent_of_key(bucket: BucketId, key: &str) -> Vec<u8> {
     let mut out = noncurrent_of_prefix(bucket, key);
     out.extend_from_slice(&[0, 0]);
     out
 }
 
-/// Where those of keys with this prefix begin.
+/// Prefix of the noncurrent versions of all keys that start with `prefix`.
 pub(super) fn noncurrent_of_prefix(bucket: BucketId, prefix: &str) -> Vec<u8> {
     let mut out = Vec::with_capacity(8 + prefix.len() + 18);
     out.extend_from_slice(&(bucket.0 | NONCURRENT_BIT).to_be_bytes());
@@ -307,23 +307,23 @@ pub(super) fn noncurrent_of_prefix(bucket: BucketId, prefix: &str) -> Vec<u8> {
     out
 }
 
-/// The key of a [`noncurrent`] version.
+/// Extracts the object key from a [`noncurrent`] row key.
 pub(super) fn parse_noncurrent(row: &[u8]) -> Option<String> {
     unescape(row.get(8..)?).map(|(key, _)| key)
 }
 
-/// Which version of a key is null, when it is not the current object.
+/// Key of the row that points to a key's null version while that is noncurrent.
 pub(super) fn null_version(bucket: BucketId, key: &str) -> Vec<u8> {
     object(BucketId(bucket.0 | NULL_VERSION_BIT), key)
 }
 
-/// The bucket of a row that is a version; `None` where it only says which one is null.
+/// Returns the bucket of a version row, or `None` for a null-version pointer.
 pub(super) fn bucket_of_version(row: &[u8]) -> Option<BucketId> {
     let number = row.first_chunk().copied().map(u64::from_be_bytes)? & !NONCURRENT_BIT;
     Some(BucketId(number)).filter(|bucket| is_bucket(*bucket))
 }
 
-/// The bucket and the key of such a row.
+/// Returns the bucket and object key of a version row, or `None` for a null-version pointer.
 pub(super) fn parse_version(row: &[u8]) -> Option<(BucketId, String)> {
     let (bucket, (number, key)) = (bucket_of_version(row)?, row.split_first_chunk()?);
     let is_noncurrent = u64::from_be_bytes(*number) & NONCURRENT_BIT != 0;
@@ -331,7 +331,7 @@ pub(super) fn parse_version(row: &[u8]) -> Option<(BucketId, String)> {
     Some((bucket, key))
 }
 
-/// The bucket and the key of any row among the objects, also of one that only says which version is null.
+/// Returns the bucket and object key of any row in `Space::Objects`, including null-version pointers.
 pub(super) fn parse_bucket_and_key(row: &[u8]) -> Option<(BucketId, String)> {
     let (number, key) = row.split_first_chunk()?;
     let number = u64::from_be_bytes(*number);
@@ -343,12 +343,11 @@ pub(super) fn parse_bucket_and_key(row: &[u8]) -> Option<(BucketId, String)> {
     Some((BucketId(number & !(NONCURRENT_BIT | NULL_VERSION_BIT)), key))
 }
 
-/// The bucket of an upload's row.
 pub(super) fn bucket_of_upload(row: &[u8]) -> Option<BucketId> {
     row.get(1..)?.first_chunk().copied().map(u64::from_be_bytes).map(BucketId)
 }
 
-/// The first key above all that begin with this one (whose last byte is not 0xff: it ends in UTF-8 or a tag).
+/// Returns the first key above all keys with this prefix. (In practice the last byte is never 0xff: it is UTF-8 or a tag.)
 pub(super) fn prefix_end(mut key: Vec<u8>) -> Vec<u8> {
     while let Some(last) = key.pop() {
         if last < u8::MAX {
@@ -359,21 +358,20 @@ pub(super) fn prefix_end(mut key: Vec<u8>) -> Vec<u8> {
     key
 }
 
-/// An upload's row.
 pub(super) fn upload(upload_tag: u8, bucket: BucketId, key: &str, upload: UploadId) -> Vec<u8> {
     let mut out = uploads_of_key(upload_tag, bucket, key);
     out.extend_from_slice(&command(upload.0));
     out
 }
 
-/// Where the uploads of exactly this key begin.
+/// Prefix of the uploads of exactly this key.
 pub(super) fn uploads_of_key(upload_tag: u8, bucket: BucketId, key: &str) -> Vec<u8> {
     let mut out = uploads_of_prefix(upload_tag, bucket, key);
     out.extend_from_slice(&[0, 0]);
     out
 }
 
-/// Where the uploads of keys with this prefix begin.
+/// Prefix of the uploads of all keys that start with `prefix`.
 pub(super) fn uploads_of_prefix(upload_tag: u8, bucket: BucketId, prefix: &str) -> Vec<u8> {
     let mut out = Vec::with_capacity(1 + 8 + prefix.len() + 18);
     out.push(upload_tag);
@@ -391,13 +389,13 @@ fn escape(out: &mut Vec<u8>, text: &str) {
     }
 }
 
-/// Key and upload of an upload's row.
+/// Extracts the object key and upload id from an upload's row key.
 pub(super) fn parse_upload(row: &[u8]) -> Option<(String, UploadId)> {
     let (key, id) = unescape(row.get(9..)?)?;
     Some((key, UploadId(parse_command(id)?)))
 }
 
-/// An escaped text up to its end, and what follows.
+/// Decodes an escaped string, and returns it with the bytes after its terminator.
 fn unescape(mut rest: &[u8]) -> Option<(String, &[u8])> {
     let mut key = Vec::with_capacity(rest.len());
     loop {
@@ -416,14 +414,14 @@ fn unescape(mut rest: &[u8]) -> Option<(String, &[u8])> {
     }
 }
 
-/// A part; number 0 is where the parts of an upload begin.
+/// Key of a part. Number 0 sorts before all parts of the upload.
 pub(super) fn part(upload: UploadId, number: u32) -> Vec<u8> {
     let mut out = command(upload.0);
     out.extend_from_slice(&number.to_be_bytes());
     out
 }
 
-/// Something to be let go: replaced at a log index by a command, which may replace several things.
+/// Key of an item queued for release by command `id` at `at_index`. `ordinal` distinguishes several items of one command.
 pub(super) fn released(at_index: u64, id: CommandId, ordinal: u8) -> Vec<u8> {
     let mut out = Vec::with_capacity(25);
     out.extend_from_slice(&at_index.to_be_bytes());
@@ -432,7 +430,7 @@ pub(super) fn released(at_index: u64, id: CommandId, ordinal: u8) -> Vec<u8> {
     out
 }
 
-/// The log index of [`released`].
+/// Extracts the log index from a [`released`] key.
 pub(super) fn released_index(key: &[u8]) -> Option<u64> {
     key.first_chunk::<8>().map(|index| u64::from_be_bytes(*index))
 }

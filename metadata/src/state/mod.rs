@@ -1,8 +1,6 @@
-//! The state machine: what commands do to the tables, and what queries read in them.
+//! The metadata state machine: applies commands to the tables and executes queries on them.
 //!
-//! Pure: no clock, no chance, no I/O but through the table. The same commands in the same order give the same rows, byte for
-//! byte, on every replica. A command either happens wholly or is refused and leaves nothing but its recorded reply; a
-//! [`TableError`](crate::table::TableError) means that the store is broken, and whatever the overlay holds must be thrown away.
+//! It is deterministic: no clock, no randomness, and no I/O except through the table. The same commands in the same order produce byte-identical rows on every replica. A command either takes full effect, or is rejected and leaves only its recorded reply. A [`TableError`](crate::table::TableError) means that the store is broken, and the overlay must be discarded.
 
 mod cluster;
 #[cfg(any(test, feature = "fuzzing"))]

@@ -1,4 +1,4 @@
-//! What rows hold, and how it becomes bytes: one byte of format version, then postcard, as everything that is stored.
+//! Row types and their encoding: one format version byte followed by postcard, like all stored data.
 
 use super::keys;
 use crate::table::{Scan, Space, Table, TableError, TableMut, Visit};
@@ -11,31 +11,30 @@ use tenfour_types::{
 
 use tenfour_metadata_client::api::index::{STRIPES_MAX, Watermark};
 
-/// Version of all rows (*stored*). `Manifest` and `StripeRow` rows have the same form as their own codec gives them.
+/// Format version of all rows (*stored*). `Manifest` and `StripeRow` rows are encoded exactly as by their own codecs.
 const ROW_VERSION: u8 = 1;
-/// Version of a manifest's row with attributes before it (*stored*, from level 3 on).
+/// Format version of a manifest row that is preceded by attributes (*stored*, from level 3 on).
 const ATTRIBUTES_VERSION: u8 = 2;
-/// Attributes that were stored without their last fields are shorter by no more than this, bytes, when those are empty.
+/// Zero bytes appended to attributes that were stored before their last fields existed, so that those decode as empty.
 const ATTRIBUTES_PADDING_MAX: usize = 64;
 
-/// What an index group knows of itself: read by every command, so it is small.
+/// An index group's own state. Every command reads it, so it is kept small.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(super) struct GroupHead {
-    /// Which group this is.
     pub(super) group: MetaGroupId,
-    /// Buckets and users, fenced.
+    /// Config version (buckets and users) as of the last fence.
     pub(super) config: ConfigVersion,
-    /// The last fence.
+    /// Number of the last fence applied.
     pub(super) fence: u64,
-    /// The map, fenced.
+    /// Map epoch as of the last fence.
     pub(super) epoch: Epoch,
-    /// Moves of epochs above this one are known.
+    /// The moves of all later epochs are still stored.
     pub(super) moves_since: Epoch,
     /// The newest epoch with moves.
     pub(super) moves_until: Epoch,
-    /// Everything replaced at a log index up to this may be let go: no reader can still be reading it.
+    /// Data replaced at or below this log index has no readers left, and may be freed.
     pub(super) floor: u64,
-    /// Everything released at a log index below this has been let go.
+    /// Everything queued for release below this log index has been freed.
     pub(super) released_from: u64,
 }
 
@@ -44,13 +43,13 @@ pub(super) struct GroupHead {
 pub(super) struct LeaseRow {
     /// The number of the fence that ended it.
     pub(super) ended: Option<u64>,
-    /// How far its gateway is.
+    /// The progress last reported by its gateway.
     pub(super) watermark: Watermark,
     /// Replies below this sequence have been removed.
     pub(super) pruned_below: u64,
 }
 
-/// Why a bucket takes no commits.
+/// Why a bucket rejects commits.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) enum BucketFence {
     Closed,
@@ -65,14 +64,14 @@ pub(super) struct UploadRow {
     pub(super) headers: Headers,
 }
 
-/// What an upload became.
+/// The result of a completed upload.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) struct CompletedRow {
     pub(super) version: CommandId,
     pub(super) etag: ETag,
 }
 
-/// The same, of an upload that became a version with an id (*stored* from level 3 on: it begins as the other does).
+/// The result of an upload that became a version with an id (*stored* from level 3 on). Its encoding starts with a `CompletedRow`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) struct CompletedVersionRow {
     pub(super) completed: CompletedRow,
@@ -82,39 +81,39 @@ pub(super) struct CompletedVersionRow {
 /// A version that was replaced or deleted.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) struct ReplacedRow {
-    /// The log index at which: once the floor has passed it, the row counts as gone, for it is being let go piece by piece.
+    /// Log index of the replacement. Once the floor reaches it, the row counts as deleted, because it may be partly freed.
     pub(super) replaced_at: u64,
     pub(super) bucket: BucketId,
     pub(super) key: String,
     pub(super) manifest: Manifest,
 }
 
-/// Something to be let go, and how much of it is gone.
+/// An item queued for release, and its progress.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) struct ReleasedRow {
     pub(super) what: Released,
-    /// Extents or parts of it that are gone.
+    /// Number of extents or parts already freed.
     pub(super) done: u32,
 }
 
-/// What is to be let go.
+/// An item queued for release.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) enum Released {
     /// A version in `Space::Past`.
     Version(CommandId),
-    /// A part that was sent again: where it was.
+    /// The old extents of an overwritten part or a repacked object.
     Extents(Vec<Extent>),
     /// All parts of an aborted upload.
     Upload(UploadId),
-    /// Parts that Complete did not name.
+    /// Parts that Complete did not list.
     Parts { upload: UploadId, numbers: Vec<u32> },
     /// The replies of a lease that ended long ago, and its row.
     Lease(LeaseId),
-    /// The moves of an epoch so old that nobody writes by the map before it.
+    /// The moves of an epoch so old that commits based on earlier maps are rejected.
     Moves(Epoch),
 }
 
-/// The beginning of a manifest's row: what a listing and a precondition need, read without decoding the rest.
+/// The leading fields of a manifest row, which listings and preconditions can read without decoding the rest.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) struct ManifestHead {
     pub(super) version: CommandId,
@@ -131,7 +130,7 @@ impl ManifestHead {
     }
 }
 
-/// The beginning of a part's row.
+/// The leading fields of a part row.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) struct PartHead {
     pub(super) number: u32,
@@ -147,7 +146,7 @@ pub(super) struct VersionRow {
 }
 
 impl VersionRow {
-    /// Without attributes it is a plain manifest, as processes of level 2 read it.
+    /// A version with default attributes is encoded as a plain manifest, which level 2 processes can read.
     pub(super) fn encode(&self) -> Result<Vec<u8>, TableError> {
         if self.attributes == Attributes::default() {
             return encode(&self.manifest);
@@ -164,7 +163,7 @@ impl VersionRow {
         }
     }
 
-    /// The attributes, and only what the manifest begins with.
+    /// Decodes the attributes and only the leading fields of the manifest.
     pub(super) fn decode_head(bytes: &[u8]) -> Result<(Attributes, ManifestHead), TableError> {
         let (attributes, manifest) = split_version(bytes)?;
         let head = postcard::take_from_bytes(manifest).map_err(|_| corrupt::<ManifestHead>())?.0;
@@ -181,7 +180,7 @@ impl VersionRow {
     }
 }
 
-/// The attributes of a version's row, and the bytes of its manifest.
+/// Splits a version row into its attributes and the encoded manifest.
 fn split_version(bytes: &[u8]) -> Result<(Attributes, &[u8]), TableError> {
     match bytes.split_first() {
         Some((&ROW_VERSION, manifest)) => Ok((Attributes::default(), manifest)),
@@ -205,7 +204,7 @@ pub(super) fn encode<T: Serialize>(value: &T) -> Result<Vec<u8>, TableError> {
     postcard::to_extend(value, out).map_err(unencodable)
 }
 
-#[allow(clippy::needless_pass_by_value)] // As `map_err` wants it.
+#[allow(clippy::needless_pass_by_value)] // The signature that `map_err` needs.
 fn unencodable(error: postcard::Error) -> TableError {
     TableError::Corrupt(format!("failed to encode a row: {error}"))
 }
@@ -220,7 +219,7 @@ pub(super) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, TableError>
     }
 }
 
-/// Decodes only what a row begins with.
+/// Decodes only the leading fields of a row.
 pub(super) fn decode_head<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, TableError> {
     match bytes.split_first() {
         Some((&ROW_VERSION, body)) => {
@@ -289,7 +288,7 @@ pub(super) fn leases(table: &dyn Table) -> Result<BTreeMap<LeaseId, LeaseRow>, T
     Ok(found)
 }
 
-/// Stripes after one of them, in the order of their ids.
+/// Returns up to `limit` stripe rows after `after`, in id order.
 pub(super) fn stripes(
     table: &dyn Table,
     after: Option<StripeId>,

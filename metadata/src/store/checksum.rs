@@ -1,8 +1,8 @@
-//! The checksum that each value of the log store begins with.
+//! The checksum that prefixes each value in the log store.
 
 pub(super) const CRC_BYTES: usize = 4;
 
-/// CRC-32C of key and value, so that a value under another's key is seen too.
+/// CRC-32C of key and value. Including the key detects values stored under the wrong key.
 pub(super) fn checksum(key: &[u8], rest: &[u8]) -> [u8; CRC_BYTES] {
     let mut digest = crc_fast::Digest::new(crc_fast::CrcAlgorithm::Crc32Iscsi);
     digest.update(key);

@@ -1,8 +1,6 @@
-//! The sled database, with the guards that make its acknowledgements true.
+//! The sled database, with the extra syncs and checks that make acknowledged writes durable.
 //!
-//! Layout (stored): tree `log` maps (group, index, piece) to a piece of an entry, tree `records` maps (group, name) to a small
-//! record; numbers in keys are big-endian. A value begins with the CRC-32C of key and rest; the first piece of an entry
-//! says, behind its CRC, how many pieces there are.
+//! On-disk layout: tree `log` maps (group, index, chunk) to a chunk of an entry, and tree `records` maps (group, name) to a small record. Numbers in keys are big-endian. Each value starts with the CRC-32C of the key and the rest of the value. In an entry's first chunk, the chunk count follows the CRC.
 
 use crate::raft_types::{Entry, LogId, Vote};
 use crate::store::StoreError;
@@ -21,33 +19,31 @@ use tenfour_types::limits::SLED_VALUE_BYTES_MAX;
 
 const SEGMENT_BYTES: usize = 16 << 20;
 const CACHE_BYTES: u64 = 16 << 20;
-/// Bytes of an entry in one value; the rest of the bound is the key, the CRC and sled's own heads.
+/// Maximum entry bytes per value. Leaves space for the key, the CRC and sled's own headers.
 pub(crate) const CHUNK_BYTES: usize = SLED_VALUE_BYTES_MAX - 64;
 const KEY_BYTES: usize = 12;
 
-/// Name of a group's vote.
+/// Record name for a group's vote.
 const VOTE: u8 = b'v';
-/// Name of the last log id that a group purged.
+/// Record name for a group's last purged log id.
 const PURGED: u8 = b'p';
-/// Name of what is said of a group that the replica has left.
+/// Record name for the `Departure` of a group that the replica has left.
 const LEFT: u8 = b'l';
-/// Name of a record of the process (of group `u16::MAX`).
+/// Pseudo group id for process-wide records.
 pub(crate) const PROCESS: u16 = u16::MAX;
 
-/// An open database.
 pub(crate) struct Database {
     db: sled::Db,
     log: sled::Tree,
     records: sled::Tree,
-    /// The file that sled appends to; synced after each of its flushes.
+    /// The file that sled appends to. Synced after each sled flush.
     file: File,
     dir: PathBuf,
     archive: Arc<Segments>,
 }
 
 impl Database {
-    /// Opens or creates it in `dir`. A created one is durable, folder and all, when this returns. Blocks, also until whoever had it last has
-    /// let go of it.
+    /// Opens or creates the database in `dir`. A new database and its directory are durable on return. Blocking; also waits for the previous owner to release the lock.
     pub(crate) fn open(dir: &Path) -> Result<Self, StoreError> {
         let failed = |what: String| StoreError::Failed { dir: dir.to_owned(), what };
         let damaged = |what: String| StoreError::Damaged { dir: dir.to_owned(), what };
@@ -75,7 +71,7 @@ impl Database {
         let this = Self { db, log, records, file, dir: dir.to_owned(), archive };
         this.persist()?;
         this.check_blobs()?;
-        // sled does not flush its settings, and without them nothing can be read after a power cut.
+        // sled does not sync its configuration file, without which the database is unreadable after a power failure.
         let settings = dir.join("conf");
         for synced in [settings.as_path(), dir] {
             File::open(synced)
@@ -85,14 +81,14 @@ impl Database {
         Ok(this)
     }
 
-    /// Makes everything that was put durable: sled's flush, then `fdatasync`, which sled leaves out.
+    /// Makes all writes durable: flushes sled, then calls `fdatasync`, which sled omits.
     pub(crate) fn persist(&self) -> Result<(), StoreError> {
         self.db.flush().map_err(|error| self.sled_error(&error))?;
         self.file.sync_data().map_err(|error| self.failed(&error))?;
         self.check_dir_exists()
     }
 
-    /// Whether its folder is still there.
+    /// Fails if the database directory has been removed.
     pub(crate) fn check_dir_exists(&self) -> Result<(), StoreError> {
         match self.file.metadata() {
             Ok(metadata) if metadata.nlink() == 0 => Err(self.failed(&"its directory was removed")),
@@ -101,19 +97,18 @@ impl Database {
         }
     }
 
-    /// What its disk has room for.
     pub(crate) fn free_disk_bytes(&self) -> io::Result<u64> {
         let disk = rustix::fs::fstatvfs(&self.file)?;
         Ok(disk.f_bavail.saturating_mul(disk.f_frsize))
     }
 
-    /// For the tables of group 0, which live in the same database: sled, and what makes its flushes durable.
+    /// Returns the sled handle and a function that makes its flushes durable, for the tables of group 0, which share this database.
     pub(crate) fn shared(self: &Arc<Self>) -> (sled::Db, Arc<dyn Fn() -> io::Result<()> + Send + Sync>) {
         let this = Arc::clone(self);
         (self.db.clone(), Arc::new(move || this.file.sync_data()))
     }
 
-    /// What the groups have applied lately.
+    /// Returns the archive of recently applied entries of all groups.
     pub(super) fn archive(&self) -> &Arc<Segments> {
         &self.archive
     }
@@ -122,7 +117,7 @@ impl Database {
         Marks::open(&self.dir)
     }
 
-    /// A file in `blobs/` is a value that nothing syncs.
+    /// Fails if `blobs/` is not empty, because values stored there are never synced.
     pub(crate) fn check_blobs(&self) -> Result<(), StoreError> {
         let blobs = self.dir.join("blobs");
         match fs::read_dir(&blobs) {
@@ -138,7 +133,7 @@ impl Database {
         }
     }
 
-    /// Puts an entry; not durable before [`Database::persist`].
+    /// Writes an entry. It is not durable until [`Database::persist`] returns.
     pub(crate) fn put_entry(&self, group: u16, index: u64, bytes: &[u8]) -> Result<(), StoreError> {
         let chunks = bytes.len().div_ceil(CHUNK_BYTES).max(1);
         let mut parts = bytes.chunks(CHUNK_BYTES);
@@ -154,7 +149,7 @@ impl Database {
         Ok(())
     }
 
-    /// Removes the entries `from..to` of a group, the last one first.
+    /// Removes a group's entries `from..to` in one batch.
     pub(crate) fn remove_entries(&self, group: u16, from: u64, to: u64) -> Result<(), StoreError> {
         let mut removed = sled::Batch::default();
         for item in self.log.range(entry_key(group, from, 0)..entry_key(group, to, 0)).rev() {
@@ -164,7 +159,7 @@ impl Database {
         self.log.apply_batch(removed).map_err(|error| self.sled_error(&error))
     }
 
-    /// Removes at most `most` pieces of the entries `from..to`, the first ones first; whether any are left.
+    /// Removes at most `limit` chunks of the entries `from..to`, oldest first. Returns whether any remain.
     pub(crate) fn purge_some(
         &self,
         group: u16,
@@ -183,7 +178,7 @@ impl Database {
         Ok(false)
     }
 
-    /// The entries `from..to` that are there, up to one whose pieces end too soon.
+    /// Reads the stored entries in `from..to`, omitting an incomplete final entry.
     pub(crate) fn read_entries(
         &self,
         group: u16,
@@ -195,7 +190,7 @@ impl Database {
         Ok(entries)
     }
 
-    /// [`Database::read_entries`], one after the other, with none of them held.
+    /// Streaming version of [`Database::read_entries`].
     fn for_each_entry(
         &self,
         group: u16,
@@ -238,7 +233,7 @@ impl Database {
         Ok(())
     }
 
-    /// Reads and checks everything. What a power cut left of an entry that was never acknowledged is removed.
+    /// Loads and verifies all groups. Removes partial, unacknowledged entries left by a power failure.
     pub(crate) fn load(&self) -> Result<BTreeMap<u16, LoadedLog>, StoreError> {
         let mut groups: BTreeMap<u16, LoadedLog> = BTreeMap::new();
         for item in &self.records {
@@ -312,13 +307,13 @@ impl Database {
         self.put_record(group, LEFT, left)
     }
 
-    /// What is kept of a group that the replica has left: its vote, and since when.
+    /// Loads what remains of a group that the replica has left: its vote and departure record.
     pub(crate) fn load_departed(&self, group: u16) -> Result<LoadedLog, StoreError> {
         let (vote, left) = (self.get_record(group, VOTE)?, self.get_record(group, LEFT)?);
         Ok(LoadedLog { vote, departure: left, ..LoadedLog::default() })
     }
 
-    /// Removes a group's log, but not its vote.
+    /// Removes a group's log but keeps its vote.
     pub(crate) fn remove_log(&self, group: u16) -> Result<(), StoreError> {
         self.records.remove(record_key(group, PURGED)).map_err(|error| self.sled_error(&error))?;
         self.remove_entries(group, 0, u64::MAX)
@@ -348,7 +343,7 @@ impl Database {
         postcard::from_bytes(rest).map(Some).map_err(|_| self.damaged("failed to decode a record".to_owned()))
     }
 
-    /// Whether no group has a vote or an entry.
+    /// Returns `true` if no group has a vote or an entry.
     pub(crate) fn is_unused(&self) -> Result<bool, StoreError> {
         let group_keys = self
             .records

@@ -1,8 +1,6 @@
-//! Who a replica is, for ever: a small file beside its stores, and the same in the log store.
+//! A replica's permanent identity, stored in a small file next to its stores and duplicated in the log store.
 //!
-//! The file is written once, before the replica speaks to anyone, and never again. The log store repeats the incarnation,
-//! so that a folder whose log was taken away, or swapped for another's, is noticed. A folder without the file is a new
-//! replica with a new incarnation; that its id is not in use already is for its peers to say.
+//! The file is written once, before the replica contacts any peer. The log store's copy of the incarnation detects a log that was removed or swapped for another replica's. A directory without the file is a new replica with a new incarnation; its peers must check that its id is not already in use.
 
 use crate::store::{Database, REJOIN_HELP, StoreError, database::PROCESS};
 use serde::{Deserialize, Serialize};
@@ -16,14 +14,13 @@ use thiserror::Error;
 const FILE: &str = "identity";
 const NAME: u8 = b'i';
 
-/// The identity of a replica.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Identity {
     pub(crate) cluster: ClusterId,
     pub(crate) replica: u64,
-    /// Random; another one for each life of the store.
+    /// Random value chosen each time the store is created.
     pub(crate) incarnation: u128,
-    /// How many index groups there were at the beginning.
+    /// Initial number of index groups.
     pub(crate) index_groups: u16,
 }
 
@@ -31,67 +28,56 @@ impl Wire for Identity {
     const NAME: &'static str = "replica identity";
 }
 
-/// Why a folder is not this replica's.
+/// Failure to read, create or verify a replica's identity.
 #[derive(Debug, Error)]
 pub enum IdentityError {
-    /// It belongs to something else.
+    /// The directory belongs to another replica or cluster.
     #[error("{} belongs to replica {found_replica} of cluster {found_cluster}, not to replica {replica} of cluster {cluster}: check the configured directory", dir.display())]
     Foreign {
-        /// The folder.
         dir: PathBuf,
-        /// Whose it is.
+        /// Replica id stored in the directory.
         found_replica: u64,
-        /// Whose it is.
+        /// Cluster id stored in the directory.
         found_cluster: ClusterId,
-        /// Who asked.
+        /// Configured replica id.
         replica: u64,
-        /// Who asked.
+        /// Configured cluster id.
         cluster: ClusterId,
     },
-    /// The number of index groups cannot change.
+    /// The configured number of index groups conflicts with the stored one.
     #[error(
         "the cluster was created with {found} metadata groups for objects, but {expected} are configured: restore the original setting"
     )]
     IndexGroups {
-        /// As it was begun.
+        /// Number at cluster creation.
         found: u16,
-        /// As configured.
+        /// Configured number.
         expected: u16,
     },
-    /// The identity is there and the log is not.
+    /// The identity file exists, but the matching log store does not.
     #[error(
         "the log store in {} is missing. This replica must not rejoin under its old identity: {REJOIN_HELP}",
         dir.display()
     )]
-    LostStore {
-        /// The folder.
-        dir: PathBuf,
-    },
-    /// The file cannot be read or written.
+    LostStore { dir: PathBuf },
+    /// The identity file cannot be read or written.
     #[error("failed to access the replica identity in {}: {error}", dir.display())]
-    Io {
-        /// The folder.
-        dir: PathBuf,
-        /// What happened.
-        error: io::Error,
-    },
-    /// The log store.
+    Io { dir: PathBuf, error: io::Error },
     #[error(transparent)]
     Store(#[from] StoreError),
 }
 
 impl Identity {
-    /// Whose a folder is, if it says so.
+    /// Reads the identity in `dir` without checking it against the configuration.
     pub(crate) fn peek(dir: &Path) -> Option<Self> {
         Self::from_bytes(&fs::read(dir.join(FILE)).ok()?).ok()
     }
 
-    /// Whether a file of a replica's folder is the one that says whose it is.
     pub(crate) fn is_identity_file(name: &OsStr) -> bool {
         name == FILE
     }
 
-    /// The identity in the folder, checked against what is configured; `None` in a new folder.
+    /// Reads the identity in `dir` and checks it against the configuration. Returns `None` for a new directory.
     pub(crate) fn read(dir: &Path, expected: &Self) -> Result<Option<Self>, IdentityError> {
         let failed = |error| IdentityError::Io { dir: dir.to_owned(), error };
         let bytes = match fs::read(dir.join(FILE)) {
@@ -109,7 +95,7 @@ impl Identity {
                 cluster: expected.cluster,
             });
         }
-        // More are there where the state was restored after splits.
+        // The stored count may be higher if the state was restored after splits.
         if found.index_groups < expected.index_groups {
             return Err(IdentityError::IndexGroups {
                 found: found.index_groups,
@@ -119,8 +105,7 @@ impl Identity {
         Ok(Some(found))
     }
 
-    /// Makes a new folder this replica's, durably: the log store first, so that an identity without its store never arises. A
-    /// start that was cut off between the two is taken up where it was; a log store in use without its identity is refused.
+    /// Durably assigns a new directory to this replica. Writes the log store first, so that the identity file never exists without it. Resumes if a crash came between the two writes. Rejects a used log store that has no identity file.
     pub(crate) fn create(self, dir: &Path, database: &Database) -> Result<Self, IdentityError> {
         let failed = |error| IdentityError::Io { dir: dir.to_owned(), error };
         let identity = match database.get_record::<Self>(PROCESS, NAME)? {
@@ -138,7 +123,7 @@ impl Identity {
         };
         database.put_record(PROCESS, NAME, &identity)?;
         database.persist()?;
-        // What is left of a log archive has the entries of another log.
+        // Any leftover archive holds entries of a different log.
         database.archive().set_limit(0);
         let new = dir.join("identity.new");
         let mut file = File::create(&new).map_err(failed)?;
@@ -148,7 +133,7 @@ impl Identity {
         Ok(identity)
     }
 
-    /// Whether the log store is the one that this identity was made with.
+    /// Checks that the log store is the one this identity was created with.
     pub(crate) fn check_store(self, dir: &Path, database: &Database) -> Result<(), IdentityError> {
         match database.get_record::<Self>(PROCESS, NAME)? {
             Some(found) if found == self => Ok(()),

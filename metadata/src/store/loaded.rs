@@ -1,26 +1,25 @@
-//! What the log store holds when a replica starts.
+//! State loaded from the log store at replica startup.
 
 use crate::raft_types::{LogId, Vote};
 use crate::store::recent_entries::RecentEntries;
 use serde::{Deserialize, Serialize};
 
-/// Said of a group that this replica was a member of once, and let go of (stored). What it had acknowledged is forgotten, but for its vote.
+/// Persistent record of a group that this replica has left. Everything it had acknowledged is discarded, except its vote.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Departure {
-    /// It was no member as of this index of the group's log.
+    /// Index in the group's log as of which the replica was no longer a member.
     pub(crate) since: u64,
-    /// Nothing is left of what it had then.
+    /// Whether the data from that membership has been completely removed.
     pub(crate) is_cleaned_up: bool,
 }
 
-/// What a group has in the store.
+/// A group's state in the log store.
 #[derive(Default)]
 pub(crate) struct LoadedLog {
     pub(crate) vote: Option<Vote>,
     pub(crate) purged: Option<LogId>,
-    /// The last entry.
     pub(crate) last: Option<LogId>,
     pub(crate) departure: Option<Departure>,
-    /// The newest entries, without gaps: as many as are kept in memory.
+    /// Contiguous tail of the log, up to the cache size.
     pub(crate) recent: RecentEntries,
 }

@@ -1,4 +1,4 @@
-//! The lock that sled holds on its file.
+//! Waits for the lock on sled's database file.
 
 use std::fs::{File, TryLockError};
 use std::path::Path;
@@ -6,11 +6,11 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 use tenfour_types::Scaled;
 
-/// Who had the store last lets go of it within this: threads of sled outlive its last handle, and a process that was killed takes a while to end.
+/// Time allowed for the previous owner to release the lock. sled's threads outlive its last handle, and a killed process takes a while to exit.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Waits for sled's lock, which sled itself only tries. Who holds it for longer is told by sled.
+/// Waits for the file lock, which sled itself tries only once. If it is still held after the timeout, sled reports the error.
 pub(super) fn wait_until_free(file: &Path) {
     let until = Instant::now() + RELEASE_TIMEOUT.scaled();
     let is_held =

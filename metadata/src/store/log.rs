@@ -1,7 +1,6 @@
-//! One group's log as openraft sees it: a cache of the newest entries over the database.
+//! openraft's log storage for one group: a cache of the newest entries on top of the database.
 //!
-//! Invariant: what was appended can be read at once; it is acknowledged only by the writer, after the flush. The cache holds
-//! the newest entries without gaps, so that replication and apply of a healthy group never touch sled.
+//! Invariant: appended entries are readable immediately, but only the writer acknowledges them, after the flush. The cache holds a contiguous tail of the log, so that a healthy group replicates and applies entries without reading from sled.
 
 use crate::raft_types::{Entry, LogId, Replica, StorageError, TypeConfig, Vote};
 use crate::store::loaded::{Departure, LoadedLog};
@@ -20,15 +19,14 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tenfour_types::metrics::HistogramSnapshot;
 
-/// Entries of one message to a follower, bytes (one more entry may exceed it, and still fits a message).
+/// Byte limit for the entries in one message to a follower. The last entry may exceed it and still fit in the message.
 const READ_BYTES_MAX: usize = 2 << 20;
-/// Entries that are read from the disk at once.
+/// Maximum number of entries per disk read.
 const READ_BATCH_ENTRIES: u64 = 64;
-/// What an entry takes beside its batch, bytes.
+/// Size of an entry excluding its batch.
 const ENTRY_OVERHEAD_BYTES: usize = 96;
 
-/// A group's log and vote. A clone reads the same log until its end is cut off. A leader never cuts its own; but openraft lets what read it for a
-/// follower go on after another leads, and what comes in the place of the cut entries does not follow what was sent before.
+/// A group's log and vote. A clone can read the log only until the next truncation. A leader never truncates its own log, but openraft keeps replication readers running after a leader change, and the replacement entries would not follow those already sent.
 #[derive(Clone)]
 pub(crate) struct LogStore {
     group: u16,
@@ -36,29 +34,29 @@ pub(crate) struct LogStore {
     writer: Writer,
     log: Arc<Mutex<Log>>,
     appended_bytes: Arc<AtomicU64>,
-    /// The cuts that it knows of.
+    /// Number of truncations this handle has seen.
     truncations: u64,
     vote: Arc<Mutex<Option<Vote>>>,
-    /// The last entry that is known to be committed. Not on the disk: openraft finds out after a start.
+    /// Last entry known to be committed. Not persisted: openraft rediscovers it after a restart.
     committed: Arc<Mutex<Option<LogId>>>,
     stalls: StallTracker,
     departure: Option<Departure>,
 }
 
 struct Log {
-    /// Where it begins.
+    /// Index of the first entry.
     first: u64,
     purged: Option<LogId>,
-    /// What of `purged` is not written down yet.
+    /// Value of `purged` that has not been persisted yet.
     unwritten_purge: Option<LogId>,
     last: Option<LogId>,
     cached: RecentEntries,
-    /// How often its end was cut off.
+    /// Number of times the log has been truncated.
     truncations: u64,
 }
 
 impl Log {
-    /// Whether an entry is there for a reader that knows of so many cuts.
+    /// Returns whether `index` is available to a reader that has seen `truncations` truncations.
     fn has(&self, index: u64, truncations: u64) -> bool {
         truncations == self.truncations
             && index >= self.first
@@ -75,9 +73,7 @@ impl Log {
 }
 
 impl LogStore {
-    /// Who led when this replica ended leads no more: openraft would take the leadership up again at once, by its old term, and what
-    /// it then knows to be committed is what its table held. What was acknowledged after that would be missing from reads that are
-    /// called linearizable. The vote itself stays.
+    /// Keeps the vote but marks it uncommitted, so that a restarted leader does not resume leadership. openraft would otherwise resume in the old term, treating only what its table holds as committed, and linearizable reads would miss writes acknowledged after that.
     pub(crate) fn new(group: u16, database: Arc<Database>, writer: Writer, loaded: LoadedLog) -> Self {
         let LoadedLog { vote, purged, last, departure, recent: newest } = loaded;
         let vote = vote.map(|vote| Vote { committed: false, ..vote });
@@ -103,7 +99,7 @@ impl LogStore {
         }
     }
 
-    /// Cuts off the entries that others have decided otherwise, when tables were taken from them: what was applied is committed.
+    /// Truncates entries that conflict with tables copied from another replica. Applied entries are committed, so `applied` takes precedence.
     pub(crate) async fn truncate_conflicts(&mut self, applied: Option<LogId>) -> Result<(), StorageError> {
         let Some(applied) = applied else { return Ok(()) };
         let existing = self.try_get_log_entries(applied.index..=applied.index).await?;
@@ -112,37 +108,37 @@ impl LogStore {
         {
             self.truncate(other).await?;
         }
-        // openraft closes the gap between the two only where the log's end is of no later term than what was applied.
+        // openraft closes the gap between the log and `applied` only if the last entry's term is not later than the applied term.
         let ends_before = self.log.lock().last.is_some_and(|last| last.index < applied.index);
         if ends_before { self.purge(applied).await } else { Ok(()) }
     }
 
-    /// Whether the group has ever been begun here.
+    /// Returns whether the group has ever been started on this replica.
     pub(crate) fn is_initialised(&self) -> bool {
         self.vote.lock().is_some() || self.log.lock().last.is_some()
     }
 
-    /// As of which index of the group's log the replica was no member, if it has come back to it.
+    /// If the replica left the group and rejoined, returns the log index at which it left.
     pub(crate) fn left_at(&self) -> Option<u64> {
         self.departure.map(|departure| departure.since)
     }
 
-    /// The vote as it is on the disk, also later.
+    /// Returns a shared handle that tracks the persisted vote.
     pub(crate) fn vote(&self) -> Arc<Mutex<Option<Vote>>> {
         Arc::clone(&self.vote)
     }
 
-    /// The last entry that is known to be committed; `None` while none is known since the start.
+    /// Returns the last entry known to be committed, or `None` if none is known since startup.
     pub(crate) fn committed(&self) -> Option<LogId> {
         *self.committed.lock()
     }
 
-    /// How long the logs of all groups take to be written and flushed.
+    /// Returns the log write and flush latency across all groups.
     pub(crate) fn flush_latency(&self) -> HistogramSnapshot {
         self.writer.flush_latency.snapshot()
     }
 
-    /// For how long openraft has waited for something of this log: it does nothing else for the group meanwhile.
+    /// Returns how long openraft has been blocked on this log. It does no other work for the group meanwhile.
     pub(crate) fn stall_duration(&self) -> Duration {
         self.stalls.duration()
     }
@@ -152,32 +148,32 @@ impl LogStore {
         self.appended_bytes.load(Ordering::Relaxed)
     }
 
-    /// Where the group is to put what it applies, as many bytes of all groups of the process.
+    /// Returns the group's archive of applied entries. `bytes_max` is the limit shared by all groups of the process.
     pub(crate) fn archive(&self, bytes_max: u64) -> GroupArchive {
         self.database.archive().set_limit(bytes_max);
         GroupArchive::new(self.group, Arc::clone(self.database.archive()))
     }
 
-    /// The log as it is now, to be read until its end is cut off the next time.
+    /// Returns a reader that is valid until the next truncation.
     pub(crate) fn reader(&self) -> Self {
         let truncations = self.log.lock().truncations;
         Self { truncations, ..self.clone() }
     }
 
-    /// What its disk has room for; as much as there can be when nobody knows.
+    /// Returns the free space on the log's disk, or `u64::MAX` if unknown.
     pub(crate) fn free_disk_bytes(&self) -> u64 {
         self.database.free_disk_bytes().unwrap_or(u64::MAX)
     }
 
-    /// The entries from `from` on, as far as they are there: the answer begins with that one, or is empty.
+    /// Reads the available entries in `from..to`. The result starts at `from` or is empty.
     async fn read(&self, from: u64, to: u64, bytes_max: usize) -> Result<Vec<Entry>, StorageError> {
         let mut run = EntryRun::new(from, to, bytes_max);
         while let Some(missing) = self.read_memory(&mut run) {
-            // In portions: a long log that is read from its beginning does not have to fit in memory.
+            // Read in batches, so that a long log need not fit in memory.
             let (start, end) = (missing.start, missing.end.min(missing.start + READ_BATCH_ENTRIES));
             let (database, group) = (Arc::clone(&self.database), self.group);
             let batch = tokio::task::spawn_blocking(move || database.read_entries(group, start, end)).await;
-            // What was purged or cut off meanwhile may have been half there.
+            // A concurrent purge or truncation may have caused a partial read.
             if !self.log.lock().has(start, self.truncations) {
                 break;
             }
@@ -190,15 +186,13 @@ impl LogStore {
         Ok(run.entries)
     }
 
-    /// Goes on with a run as far as memory has it; says what has to come from the disk first. All of it under one lock: entries leave the memory
-    /// whenever others come.
+    /// Extends `run` from the cache and returns the range that must first be read from disk, if any. Holds the lock throughout, because appends evict cached entries.
     fn read_memory(&self, run: &mut EntryRun) -> Option<Range<u64>> {
         let log = self.log.lock();
         if run.is_complete() || !log.has(run.next, self.truncations) { None } else { log.cached.add_to(run) }
     }
 
-    /// Comes before whatever else is written. While a snapshot is installed, openraft has the log purged already but asks for nothing else, so a crash
-    /// meanwhile leaves the old tables their log; if it comes just after, the next start purges again.
+    /// Persists a pending purge. Must precede every other write. During snapshot installation openraft purges early but issues no other write, so a crash then leaves the old tables with their log. After a crash just after installation, the next start purges again.
     async fn write_purge(&self) -> Result<(), StorageError> {
         let group = self.group;
         let Some(upto) = self.log.lock().unwritten_purge.take() else { return Ok(()) };
@@ -283,7 +277,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let mut total_bytes = 0;
         {
             let mut log = self.log.lock();
-            // What is dropped here was acknowledged before: openraft waits for one append before it sends the next.
+            // Evicted entries are already acknowledged: openraft waits for each append before issuing the next.
             log.cached.shrink();
             for entry in &entries {
                 let bytes = entry_bytes(entry);
@@ -320,12 +314,12 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         Ok(())
     }
 
-    /// Written down by [`LogStore::write_purge`].
+    /// The purge is persisted later, by [`LogStore::write_purge`].
     async fn purge(&mut self, upto: LogId) -> Result<(), StorageError> {
         let mut log = self.log.lock();
         log.cached.drop_before(upto.index + 1);
         (log.first, log.purged, log.unwritten_purge) = (upto.index + 1, Some(upto), Some(upto));
-        // By the index: an entry that others have decided otherwise may be of a later term.
+        // Compare by index, because a conflicting entry may have a later term.
         log.last = log.last.filter(|last| last.index > upto.index).or(Some(upto));
         Ok(())
     }

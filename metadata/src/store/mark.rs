@@ -1,9 +1,6 @@
-//! How far the log store was durable when it was last written: a note beside it, so that what sled loses does not go unseen.
+//! Durability marks: a file next to the log store that records how far it was durable, so that data lost by sled is detected.
 //!
-//! sled takes a message whose checksum is wrong for the end of its log and drops everything behind it without a word. A voter
-//! that forgets what it acknowledged breaks Raft, so each flush is noted here, after it: the last index and the vote of each
-//! group. Invariant: the note never says more than the log store holds. It is written without a sync of its own (a power cut
-//! may leave an older one, which says less), except before entries are cut off, when it has to say less at once.
+//! sled treats a message with a bad checksum as the end of its log, and silently drops everything after it. A voter that forgets what it acknowledged breaks Raft, so each group's last index and vote are recorded here after every flush. Invariant: the marks never claim more than the log store holds. They are written without a sync (a power cut may leave older, lower marks), except before a truncation, when they must be lowered durably first.
 
 use crate::raft_types::Vote;
 use crate::store::StoreError;
@@ -17,26 +14,26 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 const FILE: &str = "mark";
-/// What is in a block is never torn over two.
+/// Unit of writing. No mark spans two blocks.
 const BLOCK_BYTES: usize = 4096;
-/// Groups whose marks share a block, by their numbers; with the longest numbers they take little more than half of it.
+/// Number of consecutive groups whose marks share a block. At worst they fill a little over half of it.
 const GROUPS_PER_BLOCK: u16 = 64;
 
-/// What a group has to have at least.
+/// The minimum state that a group's log must have.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Mark {
     pub(crate) vote: Option<Vote>,
     pub(crate) last: Option<u64>,
 }
 
-/// The file.
+/// The marks file, and its contents.
 pub(super) struct Marks {
     file: File,
     pub(super) groups: BTreeMap<u16, Mark>,
 }
 
 impl Marks {
-    /// Opens or begins it. A block that is not readable is as good as none: it protects nothing, and harms nothing.
+    /// Opens or creates the file. Unreadable blocks are ignored, which only loses their protection.
     pub(super) fn open(dir: &Path) -> io::Result<Self> {
         let file =
             File::options().read(true).write(true).create(true).truncate(false).open(dir.join(FILE))?;
@@ -49,12 +46,12 @@ impl Marks {
                 Err(error) => return Err(error),
             }
         }
-        // Earlier versions put all groups into the first block. Where it has another block's, it was written later than that.
+        // Earlier versions put all groups in the first block. If it has groups of a later block, it is the newer copy, and wins.
         let groups = blocks.iter().rev().filter_map(|block| decode(block)).flatten().collect();
         Ok(Self { file, groups })
     }
 
-    /// Writes what is in `groups`, all of which is durable in the log store.
+    /// Writes `groups`, all of which must already be durable in the log store.
     pub(super) fn write(&self) -> io::Result<()> {
         let blocks = self.groups.keys().next_back().map_or(0, |last| last / GROUPS_PER_BLOCK);
         for number in 0..=blocks {
@@ -71,7 +68,7 @@ impl Marks {
         Ok(())
     }
 
-    /// Before entries from `from` on are cut off.
+    /// Durably lowers a group's mark. Must be called before entries from `from` on are truncated.
     pub(super) fn lower(&mut self, group: u16, from: u64) -> io::Result<()> {
         let mark = self.groups.entry(group).or_default();
         mark.last = mark.last.min(from.checked_sub(1));
@@ -79,7 +76,7 @@ impl Marks {
         self.file.sync_data()
     }
 
-    /// Whether what was found in the log store is all that was there.
+    /// Fails if the loaded log store has less than the marks record.
     pub(super) fn check(&self, dir: &Path, loaded: &BTreeMap<u16, LoadedLog>) -> Result<(), StoreError> {
         for (group, mark) in &self.groups {
             let (vote, last) = loaded.get(group).map_or((None, None), |loaded| {
@@ -98,7 +95,7 @@ impl Marks {
     }
 }
 
-/// The block with its checksum in its first bytes.
+/// Returns the block with its checksum filled into the first bytes.
 pub(crate) fn with_checksum(block: &[u8]) -> Vec<u8> {
     let rest = block.get(CRC_BYTES..).unwrap_or_default();
     [&checksum(&[], rest)[..], rest].concat()
@@ -131,7 +128,7 @@ mod tests {
         written.write().unwrap();
         assert_eq!(Marks::open(dir.path()).unwrap().groups, written.groups);
 
-        // An earlier version wrote the first block since, with all groups that it had.
+        // Simulate an earlier version that rewrote the first block with all its groups.
         let mut block = postcard::to_extend(&marks(0..70, 7), vec![0; CRC_BYTES]).unwrap();
         block.resize(BLOCK_BYTES, 0);
         written.file.write_all_at(&with_checksum(&block), 0).unwrap();

@@ -1,12 +1,12 @@
-//! The newest entries of a group's log, in memory.
+//! In-memory cache of the newest entries of a group's log.
 //!
-//! Invariant: without gaps, and within a bound of bytes after each [`RecentEntries::shrink`], the newest entry apart.
+//! Invariant: the entries are contiguous. After [`RecentEntries::shrink`] they fit the size limit, unless only the newest one is left.
 
 use crate::raft_types::Entry;
 use std::collections::VecDeque;
 use std::ops::Range;
 
-/// Entries kept in memory, bytes of one group; the newest is kept always.
+/// Cache size limit per group. The newest entry is always kept.
 const CACHE_BYTES_MAX: usize = 8 << 20;
 
 /// Entries with their sizes in bytes.
@@ -17,12 +17,12 @@ pub(crate) struct RecentEntries {
 }
 
 impl RecentEntries {
-    /// The index of the oldest of them.
+    /// Returns the index of the oldest cached entry.
     pub(super) fn first(&self) -> Option<u64> {
         self.entries.front().map(|(entry, _)| entry.log_id.index)
     }
 
-    /// Goes on with a run from memory. When entries come before that which are on the disk only, says which, and adds nothing.
+    /// Extends `run` from the cache. If it first needs entries that are only on disk, adds nothing and returns their range.
     pub(super) fn add_to(&self, run: &mut EntryRun) -> Option<Range<u64>> {
         let from = self.first().unwrap_or(u64::MAX);
         let Some(skip) = run.next.checked_sub(from) else { return Some(run.next..run.to.min(from)) };
@@ -54,7 +54,7 @@ impl RecentEntries {
     }
 }
 
-/// Entries that are read: one after the other, and no more than were asked for.
+/// Collects a contiguous run of entries, up to an index and a size limit.
 pub(super) struct EntryRun {
     pub(super) entries: Vec<Entry>,
     pub(super) next: u64,
@@ -63,7 +63,7 @@ pub(super) struct EntryRun {
 }
 
 impl EntryRun {
-    /// Of the entries `from..to`; the last one may exceed the bytes.
+    /// Starts a run for `from..to`. Its last entry may exceed `bytes_max`.
     pub(super) fn new(from: u64, to: u64, bytes_max: usize) -> Self {
         Self { entries: Vec::new(), next: from, to, bytes_left: bytes_max }
     }
@@ -72,7 +72,7 @@ impl EntryRun {
         self.next >= self.to || self.bytes_left == 0
     }
 
-    /// Takes entries, with their sizes, up to the first that does not follow.
+    /// Adds entries, given with their sizes, until the run is complete or there is a gap.
     pub(super) fn extend(&mut self, entries: impl IntoIterator<Item = (Entry, usize)>) {
         for (entry, bytes) in entries {
             if self.is_complete() || entry.log_id.index != self.next {

@@ -1,10 +1,10 @@
-//! Since when a group's Raft core waits for its log: it does nothing else meanwhile, and a leader whose disk hangs has to be replaced.
+//! Tracks how long a group's Raft core has been blocked on its log. It does nothing else meanwhile, so a leader with a hung disk must be replaced.
 
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// Of one group. A clone is the same.
+/// Tracks one group. Clones share their state.
 #[derive(Clone, Default)]
 pub(super) struct StallTracker(Arc<Mutex<State>>);
 
@@ -14,7 +14,7 @@ struct State {
     since: Option<Instant>,
 }
 
-/// Something is waited for until this is dropped.
+/// Counts as a pending log write until dropped.
 pub(crate) struct StallGuard(StallTracker);
 
 impl StallTracker {
@@ -25,7 +25,7 @@ impl StallTracker {
         StallGuard(self.clone())
     }
 
-    /// For how long it has waited without a pause.
+    /// Returns how long the group has been waiting without progress.
     pub(super) fn duration(&self) -> Duration {
         self.0.lock().since.map_or(Duration::ZERO, |since| since.elapsed())
     }

@@ -1,8 +1,6 @@
-//! The one thread that writes the database: group commit over all groups of the process.
+//! The database's single writer thread, which does group commit for all groups of the process.
 //!
-//! It takes whatever waits, writes all of it, flushes and syncs once, and only then acknowledges. Entries of a purged log are
-//! removed in small portions between. After a failure, or a panic inside sled, it acknowledges nothing any more: whoever
-//! waits gets the error, and the process has to exit.
+//! It writes all pending requests, flushes and syncs once, and only then acknowledges them. Purged entries are deleted in small batches in between. After an error or a panic in sled, it acknowledges nothing more: waiters get the error, and the process must exit.
 
 use crate::raft_types::{Entry, LogId, TypeConfig, Vote};
 use crate::store::loaded::Departure;
@@ -18,18 +16,17 @@ use std::time::{Duration, Instant};
 use tenfour_types::metrics::Histogram;
 use tokio::sync::{Notify, oneshot};
 
-/// Most requests of one flush.
+/// Maximum number of requests per flush.
 const REQUESTS_PER_FLUSH_MAX: usize = 1024;
-/// Pieces of purged entries that are removed between two flushes.
+/// Number of chunks of purged entries deleted between two flushes.
 const PURGE_BATCH_CHUNKS: usize = 128;
-/// While there is something to purge, a quiet writer goes on with it after this long.
+/// Interval at which an idle writer continues a pending purge.
 const PURGE_INTERVAL: Duration = Duration::from_millis(2);
-/// `blobs/` is looked at once in so many flushes.
+/// Number of flushes between checks of `blobs/`.
 const FLUSHES_BETWEEN_CHECKS: u64 = 1024;
 
 pub(super) type DoneSender = oneshot::Sender<Result<(), StoreError>>;
 
-/// What is to be written.
 pub(crate) enum Request {
     Append {
         group: u16,
@@ -52,7 +49,7 @@ pub(crate) enum Request {
         upto: LogId,
         done: DoneSender,
     },
-    /// The replica has left the group. Once that is clear, nothing but the vote stays of its log.
+    /// The replica has left the group. Once the departure is cleaned up, only the vote remains of its log.
     Leave {
         group: u16,
         departure: Departure,
@@ -60,17 +57,17 @@ pub(crate) enum Request {
     },
 }
 
-/// The writer thread's handle. When the last clone is gone, the thread writes what waits and ends.
+/// Handle for the writer thread. When the last clone is dropped, the thread writes the pending requests and exits.
 #[derive(Clone)]
 pub(crate) struct Writer {
     requests: mpsc::Sender<Request>,
     failure: Arc<WriterFailure>,
-    /// How long it takes to write and flush what waits.
+    /// Time to write and flush a batch.
     pub(super) flush_latency: Arc<Histogram>,
     thread: Arc<OnceLock<JoinHandle<()>>>,
 }
 
-/// Why the writer ended, once it has failed.
+/// Holds the error that stopped the writer.
 #[derive(Default)]
 pub(crate) struct WriterFailure {
     error: OnceLock<StoreError>,
@@ -78,7 +75,6 @@ pub(crate) struct WriterFailure {
 }
 
 impl WriterFailure {
-    /// Waits for the failure.
     pub(crate) async fn wait(&self) -> StoreError {
         loop {
             let notify = self.notify.notified();
@@ -113,7 +109,7 @@ impl Writer {
         Arc::clone(&self.failure)
     }
 
-    /// Queues a request; false when the thread has ended (its `done` is dropped then).
+    /// Queues a request. Returns `false`, and drops its `done`, if the thread has exited.
     pub(crate) fn queue(&self, request: Request) -> bool {
         self.requests.send(request).is_ok()
     }
@@ -128,12 +124,12 @@ impl Writer {
         }
     }
 
-    /// Notes that the replica has left a group. Once that is clear, nothing but its vote stays of the group's log.
+    /// Records that the replica has left a group. Once the departure is cleaned up, only the vote remains of the group's log.
     pub(crate) async fn leave(&self, group: u16, departure: Departure) -> Result<(), StoreError> {
         self.write(|done| Request::Leave { group, departure, done }).await
     }
 
-    /// Why nothing is written any more.
+    /// Returns the error that stopped the writer.
     pub(crate) fn error(&self) -> StoreError {
         self.failure.error.get().cloned().unwrap_or_else(|| StoreError::Failed {
             dir: Default::default(),
@@ -141,7 +137,7 @@ impl Writer {
         })
     }
 
-    /// Ends this handle and, if it is the last, waits for the thread. Blocks.
+    /// Drops this handle and, if it was the last, blocks until the thread exits.
     pub(crate) fn stop(self) {
         let Self { requests, thread, .. } = self;
         drop(requests);
@@ -155,7 +151,7 @@ struct State {
     database: Arc<Database>,
     marks: Marks,
     failure: Arc<WriterFailure>,
-    /// Group and range of entries that are purged but still there.
+    /// Pending purges: each group, and the index below which its entries are still to be deleted.
     purging: VecDeque<(u16, u64)>,
     flushes: u64,
     flush_latency: Arc<Histogram>,
@@ -224,7 +220,7 @@ impl State {
                 Request::Leave { group, departure, .. } => {
                     if departure.is_cleaned_up {
                         self.marks.lower(*group, 0).map_err(failed)?;
-                        // Where the replica comes back, its new log may begin below what was purged.
+                        // If the replica rejoins, its new log may start below the purged index.
                         self.purging.retain(|(purged, _)| purged != group);
                         self.database.remove_log(*group)?;
                     }
@@ -251,7 +247,7 @@ impl State {
 }
 
 impl State {
-    /// Notes what the flush made durable.
+    /// Updates the marks with what the flush made durable.
     fn update_marks(&mut self, batch: &[Request]) -> std::io::Result<()> {
         for request in batch {
             match request {

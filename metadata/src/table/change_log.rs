@@ -1,8 +1,6 @@
-//! Which rows have changed, by the log entries that changed them: what an incremental backup has to read again.
+//! Records which rows each Raft log entry changes, so that an incremental backup knows what to read.
 //!
-//! Beside the tables, and no part of them. Who commits notes the keys here first. Nothing is flushed, and a note that cannot be written is left out,
-//! for each says which entries it is of: [`ChangeLog::since`] answers only where the notes of every single one are there. After a crash the Raft
-//! log replays entries, and they are noted again. It is bounded: the oldest notes go when there are too many.
+//! The change log is stored next to the tables, and a commit records its keys here first. Nothing is flushed, and a record that cannot be written is skipped. This is safe because each record names its entries, and [`ChangeLog::since`] succeeds only if every entry is covered. After a crash, the Raft log replays entries, which are recorded again. The size is bounded by deleting the oldest files.
 //!
 //! ```text
 //! FOLDER/<its first entry, 16 hexadecimal digits>
@@ -10,7 +8,7 @@
 //! note   length of the keys (u32), first entry (u64), last entry (u64), hash of these and the keys (8), keys
 //! key    space (u8), how much of the key before it begins with (u16), length of the rest (u16), rest
 //! ```
-//! Numbers are little-endian; the hash is BLAKE3, cut to 8 bytes.
+//! Numbers are little-endian; the hash is BLAKE3, truncated to 8 bytes.
 
 use super::{Changes, Space, TableError};
 use parking_lot::Mutex;
@@ -25,12 +23,12 @@ const HEADER_BYTES: usize = 16;
 const RECORD_HEADER_BYTES: usize = 28;
 const HASH_BYTES: usize = 8;
 const KEY_HEADER_BYTES: usize = 5;
-/// Another file is begun when one has grown to this, bytes.
+/// Size at which a new file is started.
 const FILE_BYTES: usize = 16 << 20;
-/// Most files. Where more has changed, everything is read again.
+/// Maximum number of files. If more has changed, the next backup reads everything.
 const FILES_MAX: usize = 32;
 
-/// The notes of one group.
+/// The change log of one group.
 pub(super) struct ChangeLog {
     dir: PathBuf,
     current: Mutex<CurrentFile>,
@@ -39,24 +37,24 @@ pub(super) struct ChangeLog {
 
 #[derive(Default)]
 struct CurrentFile {
-    /// Where notes are appended, and how long it is.
+    /// The file being appended to, and its length.
     file: Option<(File, usize)>,
     has_failed: bool,
 }
 
 impl ChangeLog {
-    /// Nothing is read or made before it is needed.
+    /// Does no I/O; files are created on first use.
     pub(super) fn new(dir: PathBuf) -> Self {
         Self { dir, current: Mutex::default(), file_bytes: FILE_BYTES }
     }
 
-    /// Notes what these entries of the Raft log are about to change.
+    /// Records the keys that these Raft log entries are about to change.
     pub(super) fn record(&self, entries: &RangeInclusive<u64>, changes: &Changes) {
         let mut current = self.current.lock();
         match self.append(&mut current, entries, changes) {
             Ok(()) => current.has_failed = false,
             Err(error) => {
-                // What follows a torn note would not be read.
+                // Start a new file, since nothing after a torn record would be read.
                 current.file = None;
                 if !std::mem::replace(&mut current.has_failed, true) {
                     tracing::warn!(folder = %self.dir.display(), %error, "failed to record changed keys; the next metadata backup will be a full one");
@@ -84,11 +82,11 @@ impl ChangeLog {
         Ok(())
     }
 
-    /// A new file for what comes from this entry on.
+    /// Creates a file for the entries from `first` on.
     fn create_file(&self, first: u64) -> io::Result<File> {
         fs::create_dir_all(&self.dir)?;
         let files = self.files()?;
-        // Those of later entries are from before a crash: all that they have is noted again.
+        // Files for later entries predate a crash, and their contents will be recorded again.
         let earlier = files.iter().take_while(|(number, _)| *number < first).count();
         let surplus = (earlier + 1).saturating_sub(FILES_MAX);
         files.iter().take(surplus).chain(files.iter().skip(earlier)).try_for_each(remove)?;
@@ -97,7 +95,7 @@ impl ChangeLog {
         Ok(file)
     }
 
-    /// What the entries after `since` have changed, up to `until` and perhaps later ones; `None` when that is not known of all of them.
+    /// Returns the keys changed by the entries after `since`, up to `until` and possibly beyond. Returns `None` unless all those entries were recorded.
     pub(super) fn since(&self, since: u64, until: u64) -> io::Result<Option<ChangedKeys>> {
         if since > until {
             return Ok(None);
@@ -110,7 +108,7 @@ impl ChangeLog {
                 break;
             }
             let file = match File::open(path) {
-                // It was among the oldest.
+                // It was just deleted as one of the oldest.
                 Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
                 file => file?,
             };
@@ -125,7 +123,7 @@ impl ChangeLog {
         Ok((known >= until).then_some(ChangedKeys { files: opened, since, until }))
     }
 
-    /// Nobody will ask for what changed up to this entry.
+    /// Deletes files that cover only entries up to `upto`.
     pub(super) fn trim(&self, upto: u64) -> io::Result<()> {
         let files = self.files()?;
         let has_successor = files.iter().skip(1).take_while(|(first, _)| *first <= upto.saturating_add(1));
@@ -133,7 +131,7 @@ impl ChangeLog {
         files.iter().take(unneeded).try_for_each(remove)
     }
 
-    /// All files, by their first entries.
+    /// Lists the files, sorted by their first entry.
     fn files(&self) -> io::Result<Vec<(u64, PathBuf)>> {
         let entries = match fs::read_dir(&self.dir) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
@@ -147,7 +145,7 @@ impl ChangeLog {
     }
 }
 
-/// Removes a file, if nobody else has: what is forgotten goes while others are begun.
+/// Removes a file if it still exists: trimming runs concurrently with file creation.
 fn remove((_, path): &(u64, PathBuf)) -> io::Result<()> {
     match fs::remove_file(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
@@ -155,7 +153,6 @@ fn remove((_, path): &(u64, PathBuf)) -> io::Result<()> {
     }
 }
 
-/// What a file begins with.
 fn header() -> [u8; HEADER_BYTES] {
     let mut head = [0; HEADER_BYTES];
     head[..8].copy_from_slice(MAGIC);
@@ -199,7 +196,7 @@ struct Record {
 }
 
 impl Record {
-    /// Hands over its keys; `None` where they are none, which no hash lets pass but by a bug.
+    /// Passes each key to `visitor`. Returns `None` if the record is malformed, which after the hash check means a bug.
     fn visit(&self, visitor: &mut KeyVisitor<'_>) -> Option<Result<(), TableError>> {
         let (mut rest, mut key) = (&*self.keys, Vec::new());
         while !rest.is_empty() {
@@ -220,11 +217,11 @@ impl Record {
     }
 }
 
-/// Reads the notes of a file up to the first that is not whole.
+/// Reads a file's records, up to the first incomplete or damaged one.
 struct RecordReader<R>(Option<BufReader<R>>);
 
 impl<'a> RecordReader<&'a File> {
-    /// From the beginning of the file, wherever it was read last.
+    /// Rewinds the file, and reads from its start.
     fn from_file(mut file: &'a File) -> io::Result<Self> {
         file.seek(SeekFrom::Start(0))?;
         Self::from(file)
@@ -247,7 +244,7 @@ impl<R: Read> RecordReader<R> {
         }
         let number = |at: usize| u64::from_le_bytes(std::array::from_fn(|byte| header[at + byte]));
         let length = u64::from(number(0) as u32);
-        // Memory grows with what comes, whatever was announced.
+        // Allocate only as data arrives, because the length is not verified yet.
         let mut keys = Vec::new();
         input.take(length).read_to_end(&mut keys)?;
         let is_intact = keys.len() as u64 == length && hash_of(&header[..20], &keys)[..] == header[20..];
@@ -255,7 +252,7 @@ impl<R: Read> RecordReader<R> {
     }
 }
 
-/// Whether there were enough bytes.
+/// Fills `bytes`, or returns `false` at the end of the input.
 fn fill(input: &mut impl Read, bytes: &mut [u8]) -> io::Result<bool> {
     match input.read_exact(bytes) {
         Err(error) if error.kind() == ErrorKind::UnexpectedEof => Ok(false),
@@ -263,10 +260,10 @@ fn fill(input: &mut impl Read, bytes: &mut [u8]) -> io::Result<bool> {
     }
 }
 
-/// What takes the keys that have changed.
+/// Callback for each changed key.
 pub(super) type KeyVisitor<'a> = dyn FnMut(Space, &[u8]) -> Result<(), TableError> + 'a;
 
-/// The keys that some entries of the log have changed.
+/// The keys changed by a range of log entries.
 pub struct ChangedKeys {
     files: Vec<File>,
     since: u64,
@@ -274,7 +271,7 @@ pub struct ChangedKeys {
 }
 
 impl ChangedKeys {
-    /// Hands them over, in no order, those that changed several times as often.
+    /// Visits the keys in no particular order. A key that changed several times is visited several times.
     pub(super) fn visit(&self, visitor: &mut KeyVisitor<'_>) -> Result<(), TableError> {
         for file in &self.files {
             let mut records = RecordReader::from_file(file)?;
@@ -289,7 +286,7 @@ impl ChangedKeys {
     }
 }
 
-/// Reads a file of notes, whatever it holds; how many notes and keys there are.
+/// Parses arbitrary bytes as a change log file, and returns the number of records and keys.
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) fn read_records(bytes: &[u8]) -> (usize, usize) {
     let (mut records, mut keys) = (0, 0);
@@ -346,7 +343,7 @@ mod tests {
         assert_eq!(keys_since(&log, 6, 7), names(&["a", "b"]));
         assert_eq!(keys_since(&log, 9, 12), names(&["c"]));
         assert_eq!(keys_since(&log, 9, 13), None);
-        // Tables that came from another replica are ahead of what was noted.
+        // Tables copied from another replica are ahead of the recorded entries.
         log.record(&(20..=20), &changes(&["d"]));
         assert_eq!(keys_since(&log, 12, 20), None);
         assert_eq!(keys_since(&log, 19, 20), names(&["d"]));
@@ -362,7 +359,7 @@ mod tests {
         log.record(&(4..=6), &changes(&["b"]));
         let file = dir.path().join(format!("{:016x}", 1));
         let whole = fs::read(&file).unwrap();
-        // A power cut took the end of the second note, and the tables are those of entry 3, 5 or 6.
+        // A power cut tore the second record, and left the tables at entry 3, 5 or 6.
         fs::write(&file, &whole[..whole.len() - 1]).unwrap();
         for (applied, known) in [(3, true), (5, false), (6, false)] {
             let log = ChangeLog::new(dir.path().to_owned());

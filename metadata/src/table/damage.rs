@@ -1,7 +1,6 @@
-//! Tables whose bytes on the disk are not what was written: noticed wherever they are read, and noted beside them, so that the next start knows.
+//! Detects corrupt tables on any read, and records the damage in marker files for the next start.
 //!
-//! fjall checks every block that it reads. When a compaction meets a bad one, its worker ends and every later commit fails, without the cause: then
-//! the next start reads the tables as a whole before it trusts them.
+//! fjall verifies every block that it reads. If a compaction hits a bad one, its worker exits, and every later commit fails without the cause. The next start then reads the tables in full before trusting them.
 
 use super::TableError;
 use fjall::LsmError;
@@ -11,17 +10,17 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
-/// What is known of the damage of one generation of tables.
+/// The known damage of one generation of tables.
 pub(super) struct DamageTracker {
-    /// Says what was found.
+    /// Marker file that describes the damage.
     found: PathBuf,
-    /// Is there when something unknown ended fjall's workers.
+    /// Marker file that exists if fjall's workers stopped for an unknown reason.
     suspect_marker: PathBuf,
     reason: OnceLock<String>,
 }
 
 impl DamageTracker {
-    /// As it was noted beside the folder of the generation.
+    /// Loads the markers next to a generation's directory.
     pub(super) fn for_generation(generation: &Path) -> Self {
         let this = Self {
             found: generation.with_extension("damaged"),
@@ -34,12 +33,12 @@ impl DamageTracker {
         this
     }
 
-    /// What was found first.
+    /// Returns the first damage that was found.
     pub(super) fn reason(&self) -> Option<&str> {
         self.reason.get().map(String::as_str)
     }
 
-    /// Reads, and notes what that says of the tables. fjall trusts what it has checked, and panics where that was not all.
+    /// Runs `read`, and records any damage that it reveals. A panic counts as damage: fjall panics on corruption that its checks miss.
     pub(super) fn guard_read<T>(&self, read: impl FnOnce() -> fjall::Result<T>) -> Result<T, TableError> {
         let reason = match catch_unwind(AssertUnwindSafe(read)) {
             Ok(Ok(value)) => return Ok(value),
@@ -51,7 +50,7 @@ impl DamageTracker {
         Err(TableError::Damaged(reason))
     }
 
-    /// Notes what is wrong with the tables, unless something is noted.
+    /// Records damage, unless some is already recorded.
     pub(super) fn found(&self, reason: &str) {
         self.reason.get_or_init(|| {
             write_marker(&self.found, reason);
@@ -59,7 +58,7 @@ impl DamageTracker {
         });
     }
 
-    /// What a failed write means: when fjall had given up before, it does not say why.
+    /// Handles a write error. A poisoned database hides the original cause, so the tables are marked suspect.
     pub(super) fn write_failed(&self, error: fjall::Error) -> TableError {
         if matches!(error, fjall::Error::Poisoned) {
             write_marker(&self.suspect_marker, "");
@@ -67,7 +66,7 @@ impl DamageTracker {
         failed(error)
     }
 
-    /// What a failed merge means: it reads what is there, and writes.
+    /// Handles a compaction error, which may come from a read or a write.
     pub(super) fn merge_failed(&self, error: fjall::Error) -> TableError {
         if is_damage(&error) {
             self.found(&error.to_string());
@@ -75,29 +74,29 @@ impl DamageTracker {
         self.write_failed(error)
     }
 
-    /// Whether the tables are to be read as a whole before they are trusted.
+    /// Whether the tables must be read in full before they are trusted.
     pub(super) fn is_suspect(&self) -> bool {
         self.suspect_marker.exists()
     }
 
-    /// They were.
+    /// Records that the tables have been read in full.
     pub(super) fn clear_suspect(&self) {
         remove(&self.suspect_marker);
     }
 
-    /// Forgets it, with the tables.
+    /// Removes the markers, when the tables are removed.
     pub(super) fn clear(&self) {
         remove(&self.suspect_marker);
         remove(&self.found);
     }
 }
 
-/// Any other failure.
+/// Converts an error that does not indicate damage.
 pub(super) fn failed(error: fjall::Error) -> TableError {
     TableError::Store(error.to_string())
 }
 
-/// Whether an error says that the disk does not give back what was written to it: another copy helps, and trying again does not.
+/// Whether an error means that stored data is lost or corrupt, so that a retry cannot help but another copy can.
 pub(super) fn is_damage(error: &fjall::Error) -> bool {
     use fjall::Error;
     let is_io_damage = |error: &io::Error| {
@@ -111,7 +110,7 @@ pub(super) fn is_damage(error: &fjall::Error) -> bool {
     }
 }
 
-/// Best effort: where nothing can be written, the next start finds it again.
+/// Best effort: if the marker cannot be written, the damage is detected again after the next start.
 fn write_marker(path: &Path, text: &str) {
     if let Err(error) = fs::write(path, text) {
         tracing::warn!(path = %path.display(), %error, "failed to write the marker for damaged tables");

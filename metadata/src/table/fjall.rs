@@ -1,15 +1,10 @@
-//! The store of an index group: one fjall database, a keyspace per space.
+//! The store of an index group: one fjall database, with a keyspace per space.
 //!
-//! Commits go to fjall's journal without a flush, one batch each, so after a crash the tables are as they were after some commit
-//! not older than the last checkpoint; the Raft log replays the rest. A checkpoint syncs the journal, and so does fjall before it writes out a
-//! memtable: where a keyspace's tables are newer than the end of the journal, that is damaged, and rows of the other keyspaces are missing.
+//! Each commit is one batch in fjall's journal, without a flush. After a crash, the tables reflect some commit no older than the last checkpoint, and the Raft log replays the rest. The journal is synced by a checkpoint, and before a memtable is flushed. If a keyspace's tables are newer than the end of the journal, the journal is therefore damaged, and rows of other keyspaces are missing.
 //!
-//! The database lives in a generation's folder, `gen-<n>`, named by the file `CURRENT`. A snapshot is installed into the next
-//! generation, synced, and then `CURRENT` is replaced by a rename: a crash leaves the old state or the new one, wholly.
-//! Readers of the old generation finish; its folder is removed when the last of them is gone, or at the next start.
+//! The database is in a generation directory, `gen-<n>`, named by the file `CURRENT`. A snapshot is installed into the next generation and synced, and then `CURRENT` is replaced by a rename, so a crash leaves either the old state or the new one. The old directory is removed when its last reader has finished, or at the next start.
 //!
-//! Beside a generation's folder there may be `gen-<n>.damaged` and `gen-<n>.doubted` ([`DamageTracker`]), and `changed/`, which says what entries of the
-//! Raft log have changed ([`ChangeLog`]).
+//! Next to a generation's directory there may be `gen-<n>.damaged` and `gen-<n>.doubted` ([`DamageTracker`]), and `changed/`, which records the keys changed by each Raft log entry ([`ChangeLog`]).
 
 use super::change_log::{ChangeLog, ChangedKeys};
 use super::damage::{DamageTracker, failed, is_damage};
@@ -35,26 +30,22 @@ use std::time::{Duration, Instant};
 use tenfour_metadata_client::integrity::{check_tables, journal};
 
 const CHANGE_LOG_DIR: &str = "changed";
-/// Block cache of one group, bytes.
+/// Block cache size per group.
 const CACHE_BYTES: u64 = 32 << 20;
-/// A memtable is written out when it has grown to this, bytes.
+/// Size at which a memtable is flushed.
 const MEMTABLE_BYTES: u64 = 8 << 20;
-/// All journals of one group, bytes (fjall's least).
+/// Total journal size per group; the minimum that fjall allows.
 const JOURNALS_BYTES: u64 = 64 << 20;
-/// Threads that write out and compact, of one group.
+/// Number of flush and compaction threads per group.
 ///
-/// fjall 3 asks them to rotate a memtable by a queue of 1,000 messages, and again with every commit for as long as it is too large. A worker that rotates
-/// one puts a message into the same queue, and waits while it is full: for ever, when no other worker takes one out. That needs no more than a
-/// compaction, or a flush of another keyspace, that lasts for 1,000 commits. More workers make it rarer and do not rule it out, since all of them can be
-/// rotating; and from two on, one of them spins while another compacts. So whoever commits rotates ([`Generation::rotate_full`]), and there is one message
-/// for each memtable of which no more than four wait: the queue is never full, and one worker is enough.
+/// fjall 3 requests a memtable rotation through a queue of 1,000 messages, and repeats the request on every commit while the memtable is too large. A rotating worker sends to the same queue and blocks while it is full, which deadlocks if no other worker drains it. A compaction, or a flush of another keyspace, that lasts 1,000 commits is enough to cause this. More workers only make it rarer, since all of them can be rotating, and with two or more, one spins while another compacts. The committing thread therefore rotates memtables itself ([`Generation::rotate_full`]). That sends one message per memtable, of which at most four wait, so the queue never fills and one worker is enough.
 const WORKERS: usize = 1;
 
 /// The tables of one index group on disk.
 pub struct FjallStore {
     dir: PathBuf,
     current: ArcSwap<Generation>,
-    /// Held while the tables are changed: by a commit, or for as long as a snapshot is installed.
+    /// Held during a commit, and while a snapshot is installed.
     write_lock: Mutex<()>,
     flushes: Mutex<FlushWatch>,
     tombstones: Mutex<TombstoneCompactor>,
@@ -62,7 +53,7 @@ pub struct FjallStore {
 }
 
 impl FjallStore {
-    /// Opens the store in a folder, or begins an empty one there.
+    /// Opens the store in `dir`, or creates an empty one.
     pub fn open(dir: &Path) -> Result<Self, TableError> {
         tenfour_metadata_client::dir::create(dir)?;
         let number = match generations::current(dir)? {
@@ -87,7 +78,7 @@ impl FjallStore {
         })
     }
 
-    /// Commits what these entries of the Raft log change, so that it can be told later.
+    /// Commits the changes of these Raft log entries, and records their keys in the change log.
     pub(crate) fn commit_entries(
         &self,
         entries: &RangeInclusive<u64>,
@@ -97,17 +88,17 @@ impl FjallStore {
         self.commit(changes)
     }
 
-    /// Which rows the entries after `since` have changed, up to `until`; `None` when this replica does not know it of all of them.
+    /// Returns the keys changed by the entries after `since`, up to `until`, or `None` unless this replica recorded all those entries.
     pub(crate) fn changed(&self, since: u64, until: u64) -> Result<Option<ChangedKeys>, TableError> {
         Ok(self.changed.since(since, until)?)
     }
 
-    /// Nobody will ask which rows were changed up to this entry.
+    /// Discards the change log up to entry `upto`.
     pub(crate) fn trim_change_log(&self, upto: u64) -> Result<(), TableError> {
         Ok(self.changed.trim(upto)?)
     }
 
-    /// Puts the tables of a snapshot in the place of those in a folder, which need not be readable. What was there stays until they are whole.
+    /// Replaces the tables in `dir`, which may be unreadable, with a snapshot. The old tables stay until the new ones are complete.
     pub fn replace(dir: &Path, snapshot: &mut dyn Read) -> Result<SnapshotSummary, TableError> {
         tenfour_metadata_client::dir::create(dir)?;
         let old = generations::all(dir)?.into_iter().max().unwrap_or(0);
@@ -123,13 +114,12 @@ impl FjallStore {
         filled
     }
 
-    /// What is wrong with the tables, once something that cannot be read was met.
+    /// Returns a description of the damage, if any has been detected.
     pub fn damage(&self) -> Option<String> {
         self.current.load().damage.reason().map(str::to_owned)
     }
 
-    /// For how long full memtables have waited to be written out, as far as it was looked at: looked at from time to time, this is about zero unless
-    /// that has stopped.
+    /// Returns how long full memtables have been observed waiting for a flush. If polled regularly, this is about zero unless flushing has stalled.
     pub fn flush_wait(&self, now: Instant) -> Duration {
         let (generation, mut watch) = (self.current.load(), self.flushes.lock());
         let waits = Space::ALL.map(|space| {
@@ -140,7 +130,7 @@ impl FjallStore {
         waits.into_iter().max().unwrap_or_default()
     }
 
-    /// Gives back a part of what removed rows take on the disk, where it is worth it; whether there may be more to do. Blocks.
+    /// Reclaims some of the disk space of deleted rows, if worthwhile. Returns whether there may be more to do. Blocks.
     pub(crate) fn compact_deleted(&self, thresholds: &CompactionThresholds) -> Result<bool, TableError> {
         let (generation, mut removed, mut has_merged) =
             (self.current.load_full(), self.tombstones.lock(), false);
@@ -149,7 +139,7 @@ impl FjallStore {
             has_merged |= merged.map_err(|error| generation.damage.merge_failed(error))?;
         }
         if !has_merged && removed.take_old_files() {
-            // fjall removes them when it begins a memtable. In a group that is idle it would not: see `rotate_full`.
+            // fjall deletes old files only when it starts a memtable, which an idle group never does: see `rotate_full`.
             let _write_guard = self.write_lock.lock();
             let persisted = generation.database.persist(PersistMode::SyncAll);
             let started = persisted.and_then(|()| generation.keyspace(Space::Raft).rotate_memtable());
@@ -158,13 +148,13 @@ impl FjallStore {
         Ok(has_merged)
     }
 
-    /// Whether somebody still reads a view of it.
+    /// Whether any view of the store is still in use.
     pub(crate) fn has_readers(&self) -> bool {
-        // One is the store's, one is this look.
+        // One reference is the store's, and one is this call's.
         Arc::strong_count(&self.current.load_full()) > 2
     }
 
-    /// What its memtables hold.
+    /// Returns the size of the memtables.
     #[cfg(test)]
     pub(super) fn unwritten_bytes(&self) -> u64 {
         self.current.load().database.write_buffer_size()
@@ -172,7 +162,7 @@ impl FjallStore {
 
     fn view(&self) -> View {
         let generation = self.current.load_full();
-        // In this order: of a commit that ends in between, the newest state has everything.
+        // The order matters: if a commit ends between the two loads, the newest snapshot has all of it.
         let newest = generation.database.snapshot();
         let before = generation.pre_commit.load_full();
         View { snapshot: before.map_or(newest, Arc::unwrap_or_clone), generation }
@@ -209,7 +199,7 @@ impl Store for FjallStore {
     }
 
     fn freeze(&self) -> Result<Box<dyn Table + Send>, TableError> {
-        // With what is just committed, or installed.
+        // Wait for a commit or install in progress, so that the view includes it.
         let _write_guard = self.write_lock.lock();
         Ok(Box::new(self.view()))
     }
@@ -218,7 +208,7 @@ impl Store for FjallStore {
         let _write_guard = self.write_lock.lock();
         let old = self.current.load_full();
         let number = old.number + 1;
-        // What an attempt has left that failed. Earlier ones may still be read, and go with their last reader.
+        // Remove leftovers of a failed attempt. Earlier generations may still be in use, and are removed after their last reader.
         generations::remove(&self.dir, number)?;
         let new = Generation::open(&self.dir, number)?;
         let filled = new.load_snapshot(snapshot).and_then(|summary| {
@@ -236,22 +226,21 @@ impl Store for FjallStore {
     }
 }
 
-/// One database. When it is doomed, its folder goes with its last user.
+/// One fjall database. If it is obsolete, its directory is removed when its last user drops it.
 struct Generation {
     number: u64,
     is_obsolete: AtomicBool,
     damage: Arc<DamageTracker>,
-    /// While a commit is under way, what was there before it, which is read until it ends: when fjall writes out or merges a table meanwhile, it makes visible
-    /// what it has of the commit by then.
+    /// The state before a commit in progress, which readers use until it ends. A concurrent flush or compaction would otherwise expose part of the commit.
     pre_commit: ArcSwapOption<Snapshot>,
     keyspaces: Vec<Keyspace>,
     database: Database,
-    // The last field: dropped when the database is closed.
+    // Must be the last field, so that it is dropped after the database is closed.
     remover: Remover,
 }
 
 impl Generation {
-    /// What is left of damaged tables may make fjall panic.
+    /// Catches panics, which damaged tables can cause in fjall.
     fn open(dir: &Path, number: u64) -> Result<Self, TableError> {
         catch_unwind(AssertUnwindSafe(|| Self::open_checked(dir, number)))
             .unwrap_or_else(|_| Err(TableError::Damaged("panicked while opening them".to_owned())))
@@ -265,7 +254,7 @@ impl Generation {
         let path = generations::path_of(dir, number);
         let mut missing_from = None;
         if path.try_exists()? {
-            // fjall removes the tables that a damaged list leaves out.
+            // Check first, because fjall deletes the tables that a damaged table list omits.
             check_tables(&path).map_err(|error| opening_failed(error.into()))?;
             missing_from = journal::missing_from(&path)?;
         }
@@ -292,7 +281,7 @@ impl Generation {
         Ok(Self { number, is_obsolete, damage, pre_commit: before, keyspaces, database, remover })
     }
 
-    /// Reads everything where something unknown had stopped fjall: if that was a damaged table, it is known from then on.
+    /// Reads all rows if fjall stopped earlier for an unknown reason, so that any damage is detected and recorded.
     fn verify_if_suspect(&self) -> Result<(), TableError> {
         if !self.damage.is_suspect() {
             return Ok(());
@@ -312,8 +301,7 @@ impl Generation {
         Ok(())
     }
 
-    /// Has memtables written out that are full. See [`WORKERS`]. The journal is on the disk before them: after a power cut the tables may lack what
-    /// was committed last, but never know more than the journal.
+    /// Starts flushing full memtables; see [`WORKERS`]. The journal is synced first, so after a power cut the tables may lack the last commits, but are never ahead of the journal.
     fn rotate_full(&self) -> fjall::Result<()> {
         let is_full = |keyspace: &&Keyspace| keyspace.tree.active_memtable().size() > MEMTABLE_BYTES;
         let mut full = self.keyspaces.iter().filter(is_full).peekable();
@@ -327,7 +315,7 @@ impl Generation {
         &self.keyspaces[space as usize]
     }
 
-    /// Takes a snapshot into an empty generation, durably.
+    /// Durably loads a snapshot into an empty generation.
     fn load_snapshot(&self, snapshot: &mut dyn Read) -> Result<SnapshotSummary, TableError> {
         let begin = |space| self.keyspace(space).start_ingestion().map_err(failed);
         let mut open = Some((Space::Raft, begin(Space::Raft)?));

@@ -1,17 +1,16 @@
-//! How long full memtables wait to be written out: for ever, when whoever does it has stopped, and then memory and journals grow until the process ends.
+//! Measures how long full memtables wait to be flushed. If the flush worker has stopped, memory and journals grow until the process dies.
 
 use super::Space;
 use fjall::SeqNo;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-/// Of each keyspace whose full memtables wait: up to where it was written out when this was seen first.
+/// For each keyspace with waiting memtables: its flushed sequence number, and when that was first seen.
 #[derive(Default)]
 pub(super) struct FlushWatch(BTreeMap<Space, (Option<SeqNo>, Instant)>);
 
 impl FlushWatch {
-    /// For how long a keyspace has had full memtables without writing any of them out. `written`: `None` when it has none, else up to where it is
-    /// written out now.
+    /// Returns how long a keyspace has had full memtables without flushing any. `written` is `None` if it has none, and otherwise its flushed sequence number.
     pub(super) fn observe(&mut self, space: Space, written: Option<Option<SeqNo>>, now: Instant) -> Duration {
         let Some(written) = written else {
             self.0.remove(&space);

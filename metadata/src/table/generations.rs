@@ -1,4 +1,4 @@
-//! Which generation of a group's tables counts, and which are left over.
+//! Tracks the current generation of a group's tables, and removes old ones.
 
 use super::TableError;
 use super::damage::DamageTracker;
@@ -11,12 +11,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 const CURRENT: &str = "CURRENT";
 const GENERATION: &str = "gen-";
 
-/// The folder of a generation.
+/// Returns a generation's directory.
 pub(super) fn path_of(dir: &Path, number: u64) -> PathBuf {
     dir.join(format!("{GENERATION}{number}"))
 }
 
-/// The current one; `None` while nothing has begun.
+/// Returns the current generation, or `None` for a new store.
 pub(super) fn current(dir: &Path) -> Result<Option<u64>, TableError> {
     match fs::read_to_string(dir.join(CURRENT)) {
         Ok(text) => {
@@ -34,12 +34,12 @@ pub(super) fn set_current(dir: &Path, number: u64) -> Result<(), TableError> {
     writeln!(file, "{number}")?;
     file.sync_all()?;
     fs::rename(&draft, dir.join(CURRENT))?;
-    // The folder names the generation too: one sync for both.
+    // The same directory holds the generation's entry, so one sync covers both.
     File::open(dir)?.sync_all()?;
     Ok(())
 }
 
-/// The numbers of all that are there.
+/// Lists the generations on disk.
 pub(super) fn all(dir: &Path) -> io::Result<Vec<u64>> {
     let names = fs::read_dir(dir)?.map(|entry| Ok(entry?.file_name()));
     let names = names.collect::<io::Result<Vec<_>>>()?;
@@ -47,7 +47,7 @@ pub(super) fn all(dir: &Path) -> io::Result<Vec<u64>> {
     Ok(names.iter().filter_map(number).collect())
 }
 
-/// Removes what is left of the others, which nobody reads any more.
+/// Removes all generations except `keep`. They must have no readers.
 pub(super) fn remove_all_except(dir: &Path, keep: Option<u64>) -> Result<(), TableError> {
     for number in all(dir)?.into_iter().filter(|number| Some(*number) != keep) {
         remove(dir, number)?;
@@ -55,7 +55,7 @@ pub(super) fn remove_all_except(dir: &Path, keep: Option<u64>) -> Result<(), Tab
     Ok(())
 }
 
-/// Removes what is left of one, if there is anything.
+/// Removes a generation and its markers, if they exist.
 pub(super) fn remove(dir: &Path, number: u64) -> Result<(), TableError> {
     let path = path_of(dir, number);
     DamageTracker::for_generation(&path).clear();
@@ -65,7 +65,7 @@ pub(super) fn remove(dir: &Path, number: u64) -> Result<(), TableError> {
     }
 }
 
-/// Removes a folder when it is dropped, if told so.
+/// Removes a directory on drop, if `remove` is set.
 pub(super) struct Remover {
     pub(super) path: PathBuf,
     pub(super) damage: Arc<DamageTracker>,

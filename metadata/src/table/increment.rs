@@ -1,9 +1,6 @@
-//! What changed in a table between two entries of its log, as a stream: the changed rows as they are at the later one, and the keys of those that
-//! are gone.
+//! Streams the changes to a table between two log entries: changed rows with their later values, and the keys of deleted rows.
 //!
-//! It is framed and hashed as a snapshot (`snapshot.rs`), but begins with `10-4incr`, and a row that is gone has no value and 0xffffffff for its
-//! length. The keys come in runs, each in order. One that changed several times may be in several runs, always with the same value, since all are
-//! read from one frozen view. Memory: the keys of one run.
+//! The stream is framed and hashed like a snapshot (`snapshot.rs`), but starts with `10-4incr`. A deleted row has no value, and the length 0xffffffff. Keys come in sorted runs. A key that changed several times may appear in several runs, always with the same value, since all are read from one frozen view. Only one run's keys are held in memory.
 
 use super::change_log::ChangedKeys;
 use super::snapshot::{Row, SnapshotError, SnapshotSummary, Writer, read_chunks, split_row};
@@ -12,12 +9,12 @@ use std::collections::BTreeSet;
 use std::io::{Read, Write};
 
 const MAGIC: &[u8; 8] = b"10-4incr";
-/// Memory for the keys of a run, bytes.
+/// Memory limit for the keys of one run.
 const RUN_BYTES: usize = 32 << 20;
-/// What a key takes beside its own bytes, about.
+/// Approximate memory overhead per key.
 const KEY_OVERHEAD_BYTES: usize = 64;
 
-/// Writes what has changed as it is in this view, which has all those changes.
+/// Writes the `changed` rows as they are in `table`, which must include all those changes.
 pub fn write_increment(
     table: &(impl Table + ?Sized),
     changed: &ChangedKeys,
@@ -54,7 +51,7 @@ fn write_runs(
     writer.finish()
 }
 
-/// Reads an increment, handing over the changes of each chunk once it has proved intact. Only when this returns `Ok` was the whole stream intact.
+/// Reads an increment, passing each chunk's changes to `visit` once the chunk is verified. The whole stream is intact only if this returns `Ok`.
 pub fn read_increment(
     input: &mut dyn Read,
     visit: &mut dyn FnMut(Changes) -> Result<(), TableError>,

@@ -1,17 +1,15 @@
-//! Tables in memory.
+//! In-memory tables.
 
 use super::{Changes, Scan, Space, Table, TableError, TableMut, Visit};
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
-/// Rows in memory.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct MemoryTable {
     spaces: [BTreeMap<Vec<u8>, Vec<u8>>; Space::COUNT],
 }
 
 impl MemoryTable {
-    /// Makes the changes.
     pub fn apply(&mut self, changes: Changes) {
         for (space, key, value) in changes {
             match value {
@@ -20,7 +18,7 @@ impl MemoryTable {
             }
         }
     }
-    /// Rows of a space.
+    /// Returns the number of rows in a space.
     #[cfg(test)]
     pub fn len(&self, space: Space) -> usize {
         self.spaces[space as usize].len()

@@ -1,11 +1,8 @@
-//! Ordered tables of bytes: what the state machine reads and writes, and what its stores keep.
+//! Ordered byte tables, which the state machine reads and writes and the stores persist.
 //!
-//! A [`Table`] is a view that can be read; a [`TableMut`] can be written too. The state machine writes into an [`Overlay`], whose
-//! [`Changes`] a [`Store`] then takes in one atomic step together with the log id they belong to; so a command that fails half-way
-//! leaves nothing. Three stores give the same answers: `MemoryStore` (the reference, in tests), [`FjallStore`]
-//! (index groups) and [`SledStore`] (the cluster group).
+//! A [`Table`] is a read-only view, and a [`TableMut`] is writable. The state machine writes into an [`Overlay`], whose [`Changes`] a [`Store`] commits atomically with their log id, so a command that fails halfway leaves nothing. There are three equivalent stores: `MemoryStore` (the reference, for tests), [`FjallStore`] (index groups) and [`SledStore`] (group 0).
 //!
-//! Nothing here knows what a row means, and nothing here looks at a clock.
+//! This module does not interpret rows or read clocks.
 
 pub(crate) mod change_log;
 mod damage;
@@ -36,15 +33,15 @@ pub(crate) use tombstones::CompactionThresholds;
 use std::io::Read;
 use thiserror::Error;
 
-/// A separate, ordered map of keys to values (*stored*: the number is part of a row's address).
+/// A separate, ordered map of keys to values. The discriminant is stored on disk.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 #[repr(u8)]
 pub enum Space {
-    /// The plumbing's own rows: the last applied log id, the membership. Never read or written by the state machine.
+    /// Raft's own rows: the last applied log id and the membership. The state machine never accesses them.
     Raft = 0,
-    /// Small rows: identity, versions, leases, fences, closed buckets, which stripes are where; all of the cluster group.
+    /// Small rows: identity, versions, leases, fences, closed buckets and stripe locations. Also all of group 0's state.
     State = 1,
-    /// Replies of commands, until their lease's watermark passes them.
+    /// Cached command replies, kept until their lease's watermark passes them.
     Replies = 2,
     /// The newest version of every object.
     Objects = 3,
@@ -56,14 +53,12 @@ pub enum Space {
     Stripes = 6,
     /// Versions that were replaced or deleted and may still be read.
     Past = 7,
-    /// What is to be let go, in the order of the log.
+    /// Data waiting to be released, in log order.
     Released = 8,
 }
 
 impl Space {
-    /// How many there are.
     pub const COUNT: usize = 9;
-    /// All, in order.
     pub const ALL: [Self; Self::COUNT] = [
         Self::Raft,
         Self::State,
@@ -91,39 +86,35 @@ impl Space {
     }
 }
 
-/// A table that cannot be read or written, or holds what nobody wrote. Not a refusal: the replica has to stop.
+/// A table is unreadable, unwritable or corrupt. Unlike a rejected command, this is fatal for the replica.
 #[derive(Debug, Error)]
 pub enum TableError {
-    /// The store failed.
     #[error("the store failed: {0}")]
     Store(String),
-    /// Input or output failed.
     #[error("I/O error: {0}")]
     Io(#[from] std::io::Error),
-    /// The disk does not give back what was written to it. Another replica's copy is whole.
+    /// The data on disk is damaged. Another replica's copy can replace it.
     #[error("the tables are damaged: {0}")]
     Damaged(String),
     /// A row that does not decode, or one that is missing where another refers to it.
     #[error("the table is corrupt: {0}")]
     Corrupt(String),
-    /// A snapshot that cannot be taken.
+    /// An invalid snapshot.
     #[error(transparent)]
     Snapshot(#[from] SnapshotError),
 }
 
 impl TableError {
-    /// Whether the same operation may succeed later: never; what is broken stays so until the process restarts.
+    /// Always `false`: these errors persist until the process restarts.
     pub fn is_retryable(&self) -> bool {
         false
     }
 }
 
-/// What a visitor wants next.
+/// Whether a scan continues.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Scan {
-    /// The next row.
     Continue,
-    /// No more.
     Stop,
 }
 
@@ -135,15 +126,15 @@ pub trait Table {
     /// The value of a key.
     fn get(&self, space: Space, key: &[u8]) -> Result<Option<Vec<u8>>, TableError>;
 
-    /// Visits the rows from `start` (inclusive) on, in the order of their keys, until the visitor stops. Costs one seek.
+    /// Visits rows in key order from `start` (inclusive), until the visitor stops. Costs one seek.
     fn scan(&self, space: Space, start: &[u8], visit: &mut Visit<'_>) -> Result<(), TableError>;
 }
 
-/// A table that can be written; what was written is read back at once.
+/// A writable table, whose writes are immediately visible to reads.
 pub trait TableMut: Table {
     /// Sets the value of a key of 1 to 65,535 bytes.
     fn put(&mut self, space: Space, key: Vec<u8>, value: Vec<u8>);
-    /// Removes a key, if it is there.
+    /// Removes a key, if it exists.
     fn remove(&mut self, space: Space, key: &[u8]);
 }
 
@@ -156,23 +147,20 @@ impl<T: Table + ?Sized> Table for &T {
     }
 }
 
-/// Keeps the tables of one Raft group. All methods may be called from any thread; commits come from one at a time.
+/// Stores the tables of one Raft group. Methods may be called from any thread, but commits must not be concurrent.
 pub trait Store: Send + Sync + 'static {
-    /// Reads one consistent state: that after some commit, wholly. Not to be called again, nor to commit, from within `read`.
+    /// Runs `read` on the consistent state after some commit. `read` must not call this method again, or commit.
     fn read<R>(&self, read: impl FnOnce(&dyn Table) -> Result<R, TableError>) -> Result<R, TableError>;
 
-    /// Applies changes in one atomic step. Not durable by itself: after a crash the store is as it was after some commit
-    /// between the last checkpoint and the last commit. The plumbing puts its applied log id into the same changes
-    /// ([`Space::Raft`]), so that it knows from where to replay.
+    /// Applies changes atomically, but not durably: after a crash, the store reflects some commit between the last checkpoint and the last commit. The caller includes the applied log id in the changes ([`Space::Raft`]), so that it knows where to resume replay.
     fn commit(&self, changes: Changes) -> Result<(), TableError>;
 
-    /// Makes everything committed before the call durable. The log may be purged up to what had been committed then, no further.
+    /// Makes all earlier commits durable. The log may be purged only up to those commits.
     fn checkpoint(&self) -> Result<(), TableError>;
 
-    /// A consistent state to stream from while commits go on, for [`write_snapshot`].
+    /// Returns a consistent view that stays valid while commits continue, for [`write_snapshot`].
     fn freeze(&self) -> Result<Box<dyn Table + Send>, TableError>;
 
-    /// Replaces everything by a snapshot, durably and atomically: a crash leaves the old state or the new one. A stream that
-    /// is cut, altered or of another kind is refused, and nothing changes.
+    /// Durably and atomically replaces all data with a snapshot; a crash leaves the old state or the new one. A truncated, altered or unrecognised stream is rejected without changes.
     fn install(&self, snapshot: &mut dyn Read) -> Result<SnapshotSummary, TableError>;
 }

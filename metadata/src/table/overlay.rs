@@ -1,6 +1,6 @@
-//! Changes on top of a table that stays as it is: where a batch of commands is applied before it is committed.
+//! Uncommitted changes on top of a table, to which a batch of commands is applied.
 //!
-//! Reads see the changes. Dropping it undoes everything.
+//! Reads see the changes. Dropping the overlay discards them.
 
 use super::{Scan, Space, Table, TableError, TableMut, Visit};
 use std::cell::RefCell;
@@ -16,13 +16,11 @@ pub struct Changes {
 }
 
 impl Changes {
-    /// All of them, by space and key.
     pub fn iter(&self) -> impl Iterator<Item = (Space, &[u8], Option<&[u8]>)> {
         Space::ALL.into_iter().zip(&self.spaces).flat_map(|(space, rows)| {
             rows.iter().map(move |(key, value)| (space, key.as_slice(), value.as_deref()))
         })
     }
-    /// How many rows.
     pub fn len(&self) -> usize {
         self.spaces.iter().map(BTreeMap::len).sum()
     }
@@ -51,16 +49,14 @@ impl IntoIterator for Changes {
 pub struct Overlay<'a, T: Table + ?Sized> {
     base: &'a T,
     changes: Changes,
-    /// Rows of [`Space::State`] as they are below: every command of a batch reads the same few.
+    /// Cache of the base table's [`Space::State`] rows, since every command of a batch reads the same few.
     state: RefCell<Rows>,
 }
 
 impl<'a, T: Table + ?Sized> Overlay<'a, T> {
-    /// No changes yet.
     pub fn new(base: &'a T) -> Self {
         Self { base, changes: Changes::default(), state: RefCell::default() }
     }
-    /// What was changed.
     pub fn into_changes(self) -> Changes {
         self.changes
     }

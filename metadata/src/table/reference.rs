@@ -1,4 +1,4 @@
-//! A store in memory: the reference that the others are compared with.
+//! An in-memory store, used as the reference for the others.
 
 use super::snapshot::{self, SnapshotSummary};
 use super::{Changes, MemoryTable, Store, Table, TableError, TableMut};
@@ -13,7 +13,6 @@ pub struct MemoryStore {
 }
 
 impl MemoryStore {
-    /// An empty one.
     pub fn new() -> Self {
         Self::default()
     }

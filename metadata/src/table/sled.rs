@@ -1,10 +1,8 @@
-//! The store of the cluster group: one tree of a sled database, mirrored in memory.
+//! The store of group 0: one sled tree, mirrored in memory.
 //!
-//! The cluster's own state fits into memory (a map, buckets and users), so reads never touch the disk, and a view is
-//! consistent because it holds a lock. In the tree a row's key is its space's number, the key and the number of the piece: a
-//! value above `SLED_VALUE_BYTES_MAX` is split, because sled would put it into a file that nothing syncs.
+//! The cluster's state (map, buckets and users) fits in memory, so reads never touch the disk, and a view is consistent because it holds a lock. A row's key in the tree is its space's number, its key and a chunk number. Values above `SLED_VALUE_BYTES_MAX` are split into chunks, because sled would store them in files that are never synced.
 //!
-//! sled's own flush does not reach the disk: whoever opens the store hands over what does (`sync`).
+//! sled's own flush does not reach the disk, so the caller supplies a `sync` function that does.
 
 use super::snapshot::{self, SnapshotSummary};
 use super::{Changes, MemoryTable, Space, Store, Table, TableError, TableMut, Visit};
@@ -14,14 +12,14 @@ use std::io::Read;
 use std::sync::Arc;
 use tenfour_types::limits::SLED_VALUE_BYTES_MAX;
 
-/// Largest piece of a value: with its key and sled's own head it stays below `SLED_VALUE_BYTES_MAX`.
+/// Maximum chunk size. With its key and sled's header, it stays below `SLED_VALUE_BYTES_MAX`.
 const CHUNK_BYTES: usize = SLED_VALUE_BYTES_MAX - 2048;
-/// Length of a piece's number and of the number of pieces, at the end of each key and the head of each piece.
+/// Size of the chunk number at the end of each key, and of the chunk count at the start of each chunk.
 const CHUNK_NUMBER_BYTES: usize = 2;
-/// Pieces in one step of an installation.
+/// Chunks per batch when installing a snapshot.
 const INSTALL_BATCH: usize = 256;
 
-/// Makes everything that sled was given durable: called after sled's own flush.
+/// Makes sled's writes durable. Called after sled's own flush.
 pub type Sync = Arc<dyn Fn() -> std::io::Result<()> + Send + std::marker::Sync>;
 
 /// The tables of the cluster group.
@@ -33,16 +31,16 @@ pub struct SledStore {
     mirror: RwLock<Arc<MemoryTable>>,
 }
 
-/// The tree in use: two take turns, so that a snapshot is installed beside the old state.
+/// The tree in use. Two trees alternate, so that a snapshot is installed next to the old state.
 struct CurrentTree {
     number: u8,
     tree: sled::Tree,
 }
 
 impl SledStore {
-    /// Opens the tables of this name in the database, or begins empty ones.
+    /// Opens the tables called `name` in the database, or creates empty ones.
     pub fn open(database: sled::Db, name: &str, sync: Sync) -> Result<Self, TableError> {
-        // At the first batch of a process sled waits, busily, until none of its other operations runs. Now there is none.
+        // On a process's first batch, sled spins until no other operation is running. Do that now, while there is none.
         database.apply_batch(sled::Batch::default()).map_err(failed)?;
         let number = match database.get(current_key(name)).map_err(failed)?.as_deref() {
             None => 0,
@@ -69,7 +67,7 @@ impl SledStore {
 
 impl Store for SledStore {
     fn read<R>(&self, read: impl FnOnce(&dyn Table) -> Result<R, TableError>) -> Result<R, TableError> {
-        // Under the lock: a second owner of the mirror would make the next commit copy it all.
+        // Read under the lock: cloning the `Arc` would make the next commit copy the whole mirror.
         read(&**self.mirror.read())
     }
 
@@ -160,7 +158,7 @@ fn chunk_key(space: Space, key: &[u8], number: usize) -> Vec<u8> {
     out
 }
 
-/// A value cut to pieces; each begins with the number of all of them.
+/// Splits a value into chunks, each prefixed with the chunk count.
 fn chunks_of(value: &[u8]) -> impl Iterator<Item = Vec<u8>> {
     let count = chunk_count(value.len());
     (0..count).map(move |number| {
@@ -172,7 +170,7 @@ fn chunks_of(value: &[u8]) -> impl Iterator<Item = Vec<u8>> {
     })
 }
 
-/// All rows of a tree. Pieces of one row are adjacent and in order, or a row is missing some and the tree is corrupt.
+/// Loads all rows of a tree. A row with missing chunks means that the tree is corrupt.
 fn load(tree: &sled::Tree) -> Result<MemoryTable, TableError> {
     let mut rows: BTreeMap<(Space, Vec<u8>), BTreeMap<u16, Vec<u8>>> = BTreeMap::new();
     let mut counts: BTreeMap<(Space, Vec<u8>), usize> = BTreeMap::new();

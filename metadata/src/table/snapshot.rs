@@ -1,4 +1,4 @@
-//! A snapshot as a stream: all rows of all spaces, in order, in chunks, each chunk followed by the hash of all before it.
+//! The snapshot stream format: all rows of all spaces in order, in chunks that are each followed by a running hash.
 //!
 //! ```text
 //! header   "10-4snap", version (u16), 0 (6 bytes)
@@ -6,9 +6,7 @@
 //! row      space (u8), key length (u32), value length (u32), key, value
 //! end      0 (u32), number of rows (u64), running hash (16)
 //! ```
-//! Numbers are little-endian. The running hash is BLAKE3 over everything before it but the running hashes themselves, cut to 16
-//! bytes: a chunk that is altered, missing, repeated or out of place does not pass. The same rows give the same bytes from
-//! every store. Memory: one chunk, whatever the number of rows.
+//! Numbers are little-endian. The running hash is BLAKE3 over all preceding bytes except the running hashes, truncated to 16 bytes. It detects altered, missing, repeated and reordered chunks. The same rows give the same bytes from every store. Only one chunk is held in memory.
 
 use super::{Scan, Space, Table, TableError};
 use std::io::{Read, Write};
@@ -19,34 +17,31 @@ const VERSION: u16 = 1;
 const HEADER_BYTES: usize = 16;
 const ROW_HEADER_BYTES: usize = 9;
 const HASH_BYTES: usize = 16;
-/// In the place of a value's length, of a row that is gone: only increments have such ones.
+/// Value length that marks a deleted row. Used only in increments.
 const TOMBSTONE: u32 = u32::MAX;
-/// Longest key of any store, bytes.
+/// Maximum key length in any store.
 const KEY_BYTES_MAX: usize = u16::MAX as usize;
-/// A chunk is closed when it has grown to this.
+/// A chunk is closed when it reaches this size.
 const CHUNK_BYTES: usize = 256 << 10;
-/// Largest chunk that is read: one row may exceed `CHUNK_BYTES` by a Raft entry's size many times over, no more.
+/// Maximum chunk size accepted. A large row can push a chunk beyond `CHUNK_BYTES`, by at most a multiple of a Raft entry's size.
 const CHUNK_BYTES_MAX: usize = 64 << 20;
 
-/// A stream that is no intact snapshot.
 #[derive(Debug, Error, PartialEq, Eq)]
 pub enum SnapshotError {
-    /// It does not begin like one, or was written by a newer version.
+    /// The header is not a snapshot's, or is from a newer version.
     #[error("not a snapshot, or written in a format that this version does not support")]
     UnknownFormat,
-    /// A hash does not match, the rows are out of order, or it is cut off.
+    /// A hash does not match, the rows are out of order, or the stream is truncated.
     #[error("the snapshot is corrupt or truncated")]
     Corrupt,
 }
 
-/// What was in a snapshot.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct SnapshotSummary {
-    /// Rows.
     pub rows: u64,
-    /// Bytes of the stream.
+    /// Length of the stream.
     pub bytes: u64,
-    /// BLAKE3 over its content, cut to 16 bytes: equal tables have equal digests.
+    /// BLAKE3 of the content, truncated to 16 bytes. Equal tables have equal digests.
     pub digest: [u8; HASH_BYTES],
 }
 
@@ -65,7 +60,7 @@ pub fn write_snapshot(
     writer.finish()
 }
 
-/// The digest of all rows of a view: replicas at the same log index have the same.
+/// Returns the digest of all rows of a view. Replicas at the same log index have the same digest.
 pub fn digest(table: &(impl Table + ?Sized)) -> Result<[u8; HASH_BYTES], TableError> {
     Ok(write_snapshot(table, &mut std::io::sink())?.digest)
 }
@@ -80,14 +75,14 @@ pub(super) struct Writer<'a> {
 }
 
 impl<'a> Writer<'a> {
-    /// A stream that begins with this.
+    /// Starts a stream with this magic number.
     pub(super) fn begin(out: &'a mut dyn Write, magic: &[u8; 8]) -> Result<Self, TableError> {
         let mut writer = Writer { out, hasher: blake3::Hasher::new(), chunk: Vec::new(), rows: 0, bytes: 0 };
         writer.emit(&header(magic))?;
         Ok(writer)
     }
 
-    /// The next row; without a value it is one that is gone.
+    /// Writes a row, or a deletion if `value` is `None`.
     pub(super) fn row(&mut self, space: Space, key: &[u8], value: Option<&[u8]>) -> Result<(), TableError> {
         self.chunk.push(space as u8);
         self.chunk.extend_from_slice(&(key.len() as u32).to_le_bytes());
@@ -150,11 +145,10 @@ fn running_hash(hasher: &blake3::Hasher) -> [u8; HASH_BYTES] {
     hash
 }
 
-/// What takes the rows of a snapshot: space, key, value.
+/// Callback for each row of a snapshot: space, key and value.
 pub(super) type RowVisitor<'a> = dyn FnMut(Space, &[u8], &[u8]) -> Result<(), TableError> + 'a;
 
-/// Reads a snapshot, handing over the rows of each chunk once the chunk has proved intact. Only when this returns `Ok` was
-/// the whole stream intact: the taker has to be ready to throw everything away.
+/// Reads a snapshot, visiting each chunk's rows once the chunk is verified. The whole stream is intact only if this returns `Ok`, so the caller must be able to discard everything.
 pub(super) fn read_snapshot(
     input: &mut dyn Read,
     visit: &mut RowVisitor<'_>,
@@ -163,7 +157,7 @@ pub(super) fn read_snapshot(
     read_chunks(input, MAGIC, &mut |chunk| visit_chunk(chunk, &mut last, visit))
 }
 
-/// Reads a stream of rows that begins with this, handing over each chunk that has proved intact to who says how many rows it has.
+/// Reads a stream with this magic number, passing each verified chunk to `visit`, which returns its row count.
 pub(super) fn read_chunks(
     input: &mut dyn Read,
     magic: &[u8; 8],
@@ -212,7 +206,7 @@ impl Reader<'_> {
         Ok(())
     }
 
-    /// The next so many bytes. Memory grows with what comes, whatever was announced.
+    /// Reads `length` bytes. Allocates only as data arrives, because the length is not verified yet.
     fn chunk(&mut self, length: usize, chunk: &mut Vec<u8>) -> Result<(), TableError> {
         chunk.clear();
         let read = Read::take(&mut self.input, length as u64).read_to_end(chunk)?;
@@ -239,7 +233,7 @@ impl Reader<'_> {
     }
 }
 
-/// Hands over the rows of a chunk; they have to ascend, over chunks too.
+/// Visits the rows of a chunk, which must be in ascending order, also across chunks.
 fn visit_chunk(
     mut chunk: &[u8],
     last: &mut Option<(Space, Vec<u8>)>,
@@ -283,6 +277,6 @@ pub(super) fn split_row(chunk: &[u8]) -> Option<(Row<'_>, &[u8])> {
 pub(super) struct Row<'a> {
     pub(super) space: Space,
     pub(super) key: &'a [u8],
-    /// `None`: it is gone.
+    /// `None` for a deleted row.
     pub(super) value: Option<&'a [u8]>,
 }

@@ -1,4 +1,4 @@
-//! Overlays, snapshots and what survives a crash.
+//! Tests of overlays, snapshots and crash recovery.
 
 use super::*;
 use proptest::prelude::*;
@@ -49,7 +49,7 @@ proptest! {
             prop_assert_eq!(overlay.get(space, &key).unwrap(), made.get(space, &key).unwrap());
         }
         prop_assert_eq!(rows(&overlay, space, &start), rows(&made, space, &start));
-        // A visitor that stops sees no more than it wanted.
+        // A visitor that stops sees no further rows.
         let mut seen = Vec::new();
         overlay.scan(space, &start, &mut |key, _| {
             seen.push(key.to_vec());
@@ -105,7 +105,7 @@ proptest! {
         let store = MemoryStore::new();
         let mut bytes = bytes_of(&MemoryTable::default());
         bytes.extend_from_slice(&tail);
-        // What follows the end is another stream's.
+        // Bytes after the end belong to another stream.
         prop_assert!(store.install(&mut bytes.as_slice()).is_ok());
         let mut bytes = bytes_of(&sample())[..3000].to_vec();
         bytes.splice(at.., tail);
@@ -122,7 +122,7 @@ fn rejected_snapshot_leaves_fjall_unchanged() {
     let old = store.freeze().unwrap();
     store.install(&mut &bytes[..bytes.len() / 2]).unwrap_err();
     assert_eq!(store.read(|table| Ok(bytes_of(table))).unwrap(), bytes);
-    // A view taken before an installation reads what it saw, to the end.
+    // A view taken before an install keeps its contents.
     store.install(&mut bytes_of(&MemoryTable::default()).as_slice()).unwrap();
     assert_eq!(bytes_of(&*old), bytes);
     assert!(store.read(|table| Ok(rows(table, Space::Objects, &[]).is_empty())).unwrap());
@@ -137,7 +137,7 @@ fn view_stays_readable_across_snapshot_installs() {
     let store = FjallStore::open(dir.path()).unwrap();
     let (bytes, empty) = (bytes_of(&sample()), bytes_of(&MemoryTable::default()));
     store.install(&mut bytes.as_slice()).unwrap();
-    // An export that has yet to read its first row.
+    // Simulate an export that has not read its first row yet.
     let view = store.freeze().unwrap();
     for _ in 0..2 {
         store.install(&mut empty.as_slice()).unwrap();
@@ -161,7 +161,7 @@ fn copy(from: &Path, to: &Path) {
     }
 }
 
-/// Commit number `number`: rows in several spaces, some replaced and some removed, and the number itself.
+/// Builds commit `number`, which inserts, replaces and removes rows in several spaces, and records its own number.
 fn commit(number: u64) -> Changes {
     let base = MemoryTable::default();
     let mut overlay = Overlay::new(&base);
@@ -194,7 +194,7 @@ fn killed_fjall_store_recovers_to_commit_since_checkpoint() {
             checkpoint = number;
         }
         if number % 30 == 17 {
-            // What a killed process leaves: its files as they are, and nothing that was still in its memory.
+            // Simulate a killed process: copy its files, without anything that is still in memory.
             let image = dir.path().join(format!("image-{number}"));
             copy(&live, &image);
             let reopened = FjallStore::open(&image).unwrap();
@@ -205,7 +205,7 @@ fn killed_fjall_store_recovers_to_commit_since_checkpoint() {
                 reopened.read(|table| Ok(bytes_of(table))).unwrap() == states[&applied],
                 "the state is exactly that of commit {applied}"
             );
-            // The log is replayed from there, and the result is the same as if nothing had happened.
+            // Replaying the log from there gives the same state as without the crash.
             for replayed in applied + 1..=number {
                 reopened.commit(commit(replayed)).unwrap();
             }
@@ -303,13 +303,13 @@ fn memtables_are_flushed_despite_busy_worker() {
     let dir = tempfile::tempdir().unwrap();
     let store = std::sync::Arc::new(FjallStore::open(dir.path()).unwrap());
     let (first, others) = (&Space::ALL[..1], &Space::ALL[1..]);
-    // A commit that waits for the worker waits for ever when that is blocked.
+    // Commit on another thread, since a blocked worker would make commits hang.
     let (done, is_done) = std::sync::mpsc::channel();
     let writer = std::thread::spawn({
         let store = std::sync::Arc::clone(&store);
         move || {
             store.commit(row_in_each(others, 0, 7_900_000)).unwrap();
-            // While this one is written out, all others are full, and each of the small commits finds them so.
+            // While this memtable is flushed, all others are full, and each small commit finds them full.
             store.commit(row_in_each(first, 0, 9_000_000)).unwrap();
             store.commit(row_in_each(others, 1, 600_000)).unwrap();
             for number in 2..5_000 {
@@ -338,7 +338,7 @@ fn commits_are_atomic_to_readers_during_flush() {
             let base = MemoryTable::default();
             let mut overlay = Overlay::new(&base);
             overlay.put(first, vec![0], vec![number]);
-            // More than a memtable holds: it is written out during the next commits.
+            // More than a memtable holds, so it is flushed during the next commits.
             for row in 0..10_000u64 {
                 overlay.put(Space::Objects, row.to_be_bytes().to_vec(), vec![number; 1000]);
             }
@@ -358,7 +358,7 @@ fn commits_are_atomic_to_readers_during_flush() {
 
 /// Flips eight bytes of every table file of a space, in its first block.
 fn damage(store: &Path, space: Space) {
-    // fjall numbers keyspaces from 1 on, as they were made.
+    // fjall numbers keyspaces from 1, in order of creation.
     let tables = store.join(format!("gen-2/keyspaces/{}/tables", space as usize + 1));
     let mut damaged = 0;
     for table in std::fs::read_dir(tables).unwrap() {
@@ -443,7 +443,7 @@ fn journal_damage_before_flushed_data_is_not_treated_as_torn() {
     drop(store);
     let journal = dir.path().join("gen-1/0.jnl");
     let intact = std::fs::read(&journal).unwrap();
-    // In the first batch, in one behind it, and in the tag of an item.
+    // Corrupt the first batch, a later batch, and an item's tag.
     for at in [60, 3_000, 13] {
         let image = dir.path().join(format!("image-{at}"));
         std::fs::create_dir(&image).unwrap();
@@ -488,7 +488,7 @@ fn table_shrinks_after_half_is_deleted() {
             std::thread::sleep(Duration::from_millis(10));
         }
     };
-    // What fills the memtable has it written out.
+    // A large row under the last key fills the memtable, and forces a flush.
     let (rows_each, last) = (1000_u64, u64::MAX);
     let is_removed = |key: u64| key.is_multiple_of(2);
     for remove in [false, true] {
@@ -517,7 +517,7 @@ fn table_shrinks_after_half_is_deleted() {
     let full = CompactionThresholds { free_bytes: 1 << 20, ..thresholds };
     assert!(!store.compact_deleted(&full).unwrap(), "not enough free space for the merge");
     let (started, mut merged, mut idle_rounds) = (Instant::now(), 0, 0);
-    // Nothing is merged either while fjall is at it.
+    // Keep trying for a while, since nothing is merged during fjall's own compactions.
     while idle_rounds < 20 {
         if store.compact_deleted(&thresholds).unwrap() {
             (merged, idle_rounds) = (merged + 1, 0);
@@ -530,7 +530,7 @@ fn table_shrinks_after_half_is_deleted() {
     assert!(merged > 0);
     assert!(store.read(|table| Ok(rows(table, Space::Objects, &[]))).unwrap() == before);
     drop(store);
-    // What nobody needs any more is gone then.
+    // Reopening deletes the obsolete files.
     let store = FjallStore::open(dir.path()).unwrap();
     assert!(store.read(|table| Ok(rows(table, Space::Objects, &[]))).unwrap() == before);
     let tables = dir.path().join(format!("gen-1/keyspaces/{}/tables", Space::Objects as usize + 1));

@@ -1,56 +1,53 @@
-//! Rows that were removed, and still take their place on the disk.
+//! Compacts keyspaces to reclaim the disk space of deleted rows.
 //!
-//! fjall notes a removal as a small row of its own, above the one that is gone, and merges the two when a level has grown too large. Where half of a large
-//! table is removed, as after a split, the notes of it are too small for that: the table would never shrink, and every listing would pass over both. So it
-//! is had to merge them, by its own strategy with small levels, a part of the table at a time.
+//! fjall records a deletion as a small tombstone, and merges it with the row only when a level grows too large. If half of a large table is deleted, as after a split, the tombstones are too small to trigger that: the table would never shrink, and every listing would skip over both. This module forces the merge a part at a time, using fjall's own strategy with small levels.
 
 use super::Space;
 use fjall::compaction::Leveled;
 use fjall::{AbstractTree, Database, Keyspace};
 use std::sync::Arc;
 
-/// Where removals are fewer than one in so many of a keyspace's rows, nothing is merged for them.
+/// A keyspace is compacted only if tombstones are at least one in this many of its rows.
 const TOMBSTONE_RATIO_DIVISOR: u64 = 8;
-/// fjall merges no more tables of a level at once.
+/// Maximum number of a level's tables that fjall merges at once.
 const MERGE_TABLES_MAX: u64 = 50;
-/// Of the levels below the first: all that is there goes on to the last one.
+/// Size ratio for the levels below the first; so small that all data moves on to the last level.
 const LEVEL_RATIO: f32 = 0.01;
 
-/// When a keyspace is merged.
+/// Limits that decide when a keyspace is compacted.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct CompactionThresholds {
-    /// With so many removals, or so many more than could not be merged before.
+    /// Minimum number of tombstones, beyond those that could not be compacted before.
     pub(super) tombstones: u64,
-    /// Levels above the last one get no larger than this, bytes. No more than [`MERGE_TABLES_MAX`] times as much is merged at once: meanwhile what is written
-    /// out stays in the first level, and commits wait when that has 20 tables.
+    /// Maximum size of each level above the last. At most [`MERGE_TABLES_MAX`] times this is merged at once, because flushed tables pile up in the first level meanwhile, and commits stall when it has 20.
     pub(super) level_bytes: u64,
-    /// What the disk has room for, bytes: what is merged stays beside the result for a while.
+    /// Free disk space. A merge temporarily needs space for both its input and its output.
     pub(super) free_bytes: u64,
 }
 
 impl CompactionThresholds {
-    /// In a replica whose disk has so much room.
+    /// Returns the default thresholds for a disk with `free_bytes` free.
     pub(crate) fn with_free_space(free_bytes: u64) -> Self {
         Self { tombstones: 1_000_000, level_bytes: 8 << 20, free_bytes }
     }
 }
 
-/// What was merged so far.
+/// The state of tombstone compaction.
 #[derive(Default)]
 pub(super) struct TombstoneCompactor {
-    /// For each keyspace the removals that were left when nothing more could be merged.
+    /// For each keyspace, the tombstones left when compaction last made no progress.
     remaining: [u64; Space::COUNT],
-    /// There are files of which everything was merged.
+    /// Whether a merge has left obsolete files.
     has_old_files: bool,
 }
 
 impl TombstoneCompactor {
-    /// Whether there were files, since this was asked last, that nobody needs once the views are gone that are open now.
+    /// Whether merges since the last call left files that can be deleted once the open views are dropped.
     pub(super) fn take_old_files(&mut self) -> bool {
         std::mem::take(&mut self.has_old_files)
     }
 
-    /// Merges a part of a keyspace from which much was removed; whether there may be more to do. Blocks.
+    /// Compacts part of a keyspace that has many tombstones. Returns whether there may be more to do. Blocks.
     pub(super) fn compact(
         &mut self,
         database: &Database,
@@ -73,13 +70,12 @@ impl TombstoneCompactor {
             .with_l0_threshold(1)
             .with_table_target_size(thresholds.level_bytes)
             .with_level_ratio_policy(vec![LEVEL_RATIO]);
-        // Views that are open still see what was removed since.
+        // Keep the rows that open views can still see.
         let gc_seqno = database.supervisor.snapshot_tracker.get_seqno_safe_to_gc();
         let (before, was_busy) = (tree.current_version().id(), database.active_compactions() > 0);
         let merged = tree.compact(Arc::new(strategy), gc_seqno);
         let has_merged = merged.is_ok() && tree.current_version().id() != before;
-        // What fjall merges itself just now is left alone: that says nothing of later. After an error it would fail again, and what was written until then stays
-        // on the disk until the next start.
+        // fjall's own compactions lock their tables, so no progress then does not mean that we are done. Do not retry after an error: it would fail again, and leave its partial output on disk until the next start.
         let is_busy = was_busy || database.active_compactions() > 0;
         if merged.is_err() || (!has_merged && !is_busy) {
             *remaining = tombstones;

@@ -1,4 +1,4 @@
-//! Who may begin a cluster, and who may not come back.
+//! Tests when a replica may bootstrap a cluster, and when it may not rejoin.
 
 use crate::harness::{CLUSTER, Cluster, ROOT, TIMEOUT, Writer, free_address};
 use std::path::PathBuf;
@@ -12,14 +12,14 @@ async fn replica_with_lost_store_cannot_reuse_its_id() {
     writer.write("key", 1).await;
     cluster.stop(3).await;
 
-    // The log alone is gone: the folder itself tells.
+    // If only the log is lost, the replica's directory reveals it.
     let (log, aside) = (cluster.dir(3).join("log"), cluster.dir(3).join("aside"));
     std::fs::rename(&log, &aside).unwrap();
     let error = cluster.start_one(3).await.unwrap_err();
     assert!(matches!(error, StartError::Identity(_)), "{error}");
     assert!(error.to_string().contains("replace_lost = true"), "{error}");
 
-    // Everything is gone: its peers tell.
+    // If everything is lost, its peers reveal it.
     std::fs::remove_dir_all(cluster.dir(3)).unwrap();
     let error = cluster.start_one(3).await.unwrap_err();
     assert!(matches!(error, StartError::LostStore { id: 3 }), "{error}");
@@ -65,18 +65,18 @@ async fn lost_cluster_is_not_bootstrapped_again_automatically() {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     cluster.stop_all().await;
-    // Disks that are not mounted.
+    // Simulate unmounted disks.
     for id in 1..=3 {
         std::fs::remove_dir_all(cluster.dir(id)).unwrap();
     }
-    // Nobody is told to begin a cluster any more: all say what has happened, and none is ready.
+    // Without `bootstrap`, every replica reports the loss, and none becomes ready.
     let all = [1, 2, 3].map(|id| MetadataServer::start(cluster.config(id)));
     for rejected in futures::future::join_all(all).await {
         let error = rejected.err().expect("a replica started although it lost all its data");
         assert!(matches!(&error, StartError::AlreadyBootstrapped { .. }), "{error}");
     }
 
-    // And another replica's configuration says now that it begins a cluster.
+    // Now set `bootstrap` on a different replica.
     let others = [1, 3].map(|id| tokio::spawn(start_with_retries(cluster.config(id))));
     let config = MetadataServerConfig { bootstrap: true, ..cluster.config(2) };
     let markers = cluster.bootstrap_markers(2);
@@ -88,7 +88,7 @@ async fn lost_cluster_is_not_bootstrapped_again_automatically() {
     };
     rejected(&markers).await;
     std::fs::remove_file(&markers[0]).unwrap();
-    // What cannot be read may be one.
+    // An unreadable marker counts as present.
     std::fs::remove_file(&markers[1]).unwrap();
     std::fs::create_dir(&markers[1]).unwrap();
     rejected(&markers[1..]).await;
@@ -100,7 +100,7 @@ async fn lost_cluster_is_not_bootstrapped_again_automatically() {
     cluster.connect().await;
 }
 
-/// As whoever supervises a replica does.
+/// Restarts a replica as its supervisor would.
 async fn start_with_retries(config: MetadataServerConfig) -> MetadataServer {
     loop {
         match MetadataServer::start(config.clone()).await {
@@ -120,7 +120,7 @@ async fn only_bootstrap_requires_root_user() {
     let error = MetadataServer::start(rootless.clone()).await.err().unwrap();
     assert!(matches!(error, StartError::NoRootUser), "{error}");
 
-    // Cut off, as a rule before the cluster is complete: who goes on with it has to name the root user too.
+    // Interrupt the bootstrap, usually before it completes. Resuming it also requires the root user.
     cluster.start_one(1).await.unwrap();
     cluster.stop(1).await;
     match MetadataServer::start(rootless.clone()).await {
@@ -136,7 +136,7 @@ async fn only_bootstrap_requires_root_user() {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     cluster.stop(1).await;
-    // Its store says enough, where no note could be left.
+    // Without markers, the store is enough to show that the cluster exists.
     let without_markers = MetadataServerConfig { bootstrap_markers: Vec::new(), ..rootless };
     cluster.servers.insert(1, MetadataServer::start(without_markers).await.unwrap());
 }

@@ -1,4 +1,4 @@
-//! Buckets and users that exceed a message.
+//! Tests a configuration of buckets and users that exceeds one message.
 
 use crate::harness::Cluster;
 use crate::members::wait_until_caught_up;

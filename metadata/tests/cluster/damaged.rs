@@ -1,4 +1,4 @@
-//! Tables of a replica that its disk does not give back as they were written.
+//! Tests recovery of a replica whose tables are damaged on disk.
 
 use crate::harness::{Cluster, TIMEOUT, Writer, leader_of, status_of};
 use crate::members::{purge, wait_until_caught_up};
@@ -8,10 +8,10 @@ use std::time::{Duration, Instant};
 use tenfour_metadata_client::{Metadata, MetadataConfig};
 use tenfour_types::MetaGroupId;
 
-/// In a group's store, numbered as they were made.
+/// Directory of the objects keyspace. Keyspaces are numbered in order of creation.
 const OBJECTS: &str = "4";
 
-/// Three replicas, of which the third has taken its tables as snapshots, so that they are in files; and what is in them.
+/// Returns a cluster whose stopped third replica has its tables in files, from installing snapshots, and the writer of their data.
 async fn with_tables() -> (Cluster, Writer) {
     let mut cluster = Cluster::prepare(5).await;
     cluster.start_all(true).await;
@@ -46,13 +46,13 @@ fn damage(replica: &Path, group: MetaGroupId, keyspace: Option<&str>) {
     assert!(damaged > 0);
 }
 
-/// Waits until all replicas hold the same rows, each under the id that it had.
+/// Waits until all replicas hold the same rows, and checks that they kept their ids.
 async fn wait_until_identical(cluster: &mut Cluster, metadata: &Metadata) {
     let deadline = Instant::now() + TIMEOUT;
     for group in metadata.index_groups() {
         loop {
             cluster.supervise().await;
-            // Each also answers at addresses that only replicas use.
+            // Select by address, since each replica also responds at its peers' proxy addresses.
             let digests = metadata.digests(group).await;
             let of = |address: &std::net::SocketAddr| {
                 let at = tenfour_types::HostPort::from(*address);
@@ -76,7 +76,7 @@ async fn damaged_table_is_fetched_from_peers_after_failed_apply() {
     cluster.start_one(3).await.unwrap();
     writer.write("key-7", 99).await;
     wait_until_identical(&mut cluster, &writer.metadata).await;
-    // Nothing at all can be read: that is found when the replica starts.
+    // If nothing is readable, the damage is detected at startup.
     cluster.stop(3).await;
     writer.metadata.index_groups().into_iter().for_each(|group| damage(&cluster.dir(3), group, None));
     writer.write("key-8", 98).await;
@@ -128,7 +128,7 @@ async fn replica_with_damaged_split_copy_still_gets_new_group() {
     for number in 0..60u8 {
         writer.write(&format!("key-{number}"), number).await;
     }
-    // Until it has a copy as well, nothing is divided.
+    // The split cannot finish until this replica has a copy too.
     cluster.stop(3).await;
     let (metadata, deadline) = (&writer.metadata, Instant::now() + TIMEOUT);
     let child = begin_split(metadata, writer.group("key-7")).await;
@@ -139,11 +139,11 @@ async fn replica_with_damaged_split_copy_still_gets_new_group() {
     cluster.stop(1).await;
     damage(&cluster.dir(1), child, Some(OBJECTS));
     cluster.start_one(1).await.unwrap();
-    // The copy cannot take it.
+    // The damaged copy cannot apply this write.
     writer.write("key-7", 99).await;
     cluster.start_one(3).await.unwrap();
     wait_for_split(&mut cluster, metadata).await;
-    // There is no majority without the first one.
+    // A majority now requires the first replica.
     cluster.stop(2).await;
     for number in 0..60u8 {
         let tag = if number == 7 { 99 } else { number };

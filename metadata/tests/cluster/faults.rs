@@ -1,4 +1,4 @@
-//! A leader is lost, cut off, everything restarts: nothing acknowledged is lost, nothing happens twice, nothing stale is read.
+//! Tests leader loss, partitions and full restarts: no acknowledged write is lost or applied twice, and no read is stale.
 
 use crate::harness::{Cluster, TIMEOUT, Writer, group_with_cluster_leader, leader_of, status_of};
 use crate::members::wait_until_caught_up;
@@ -16,7 +16,7 @@ async fn failover_takes_under_3_seconds_and_loses_nothing() {
     let writer = Arc::new(Writer::new(cluster.connect().await).await);
     let group = writer.group("0/0");
     let stop = Arc::new(AtomicBool::new(false));
-    // How many writes each task has done, and how long the longest of all took, milliseconds.
+    // Each task's write count, and the longest write in milliseconds.
     let (done, longest) = (Arc::<[AtomicU64; 4]>::default(), Arc::new(AtomicU64::new(0)));
     let tasks: Vec<_> = (0..4u8)
         .map(|task| {
@@ -33,22 +33,21 @@ async fn failover_takes_under_3_seconds_and_loses_nothing() {
             })
         })
         .collect();
-    // A command that is decided before the leader is lost, and sent again after.
+    // Commit a command before the leader is lost, to resend it afterwards.
     let ticket = writer.lease.command();
     let envelope = writer.put(ticket.id(), "twice", 1, Precondition::Absent);
     let at = writer.group("twice");
     assert_eq!(writer.metadata.commit(at, envelope.clone()).await.unwrap(), Ok(IndexDone::Done));
     writer.write("twice", 2).await;
 
-    // Twice: what one election leaves behind must not delay the next. The bound is that of a machine which has time for it: one that is busy
-    // with other things may try again.
+    // Require two fast failovers in a row, since one election must not delay the next. A busy machine may miss the bound, so allow retries.
     let mut in_time = 0;
     for round in 1.. {
         longest.store(0, Ordering::Relaxed);
         let lost = leader_of(&writer.metadata, group).await;
         cluster.stop(lost).await;
         let before = done.each_ref().map(|done| done.load(Ordering::Relaxed));
-        // One that was under way, and one more.
+        // Wait for the write that was in flight, and one more.
         while done.iter().zip(before).any(|(done, before)| done.load(Ordering::Relaxed) < before + 2) {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
@@ -79,13 +78,13 @@ async fn partitioned_leader_serves_no_reads_or_writes() {
         if let Some((group, old)) = group_with_cluster_leader(&writer.metadata).await {
             break (cluster, writer, group, old);
         }
-        // On a busy machine leaders have moved.
+        // Leaders have moved on a busy machine, so start again.
         cluster.stop_all().await;
     };
     let key = (0..).map(|number| format!("key-{number}")).find(|key| writer.group(key) == group).unwrap();
     let key = key.as_str();
     writer.write(key, 1).await;
-    // A handle that knows this one replica only, and has never been told of another.
+    // A client that knows only the old leader.
     let only_old = MetadataConfig { peers: vec![cluster.addresses[&old].into()], ..cluster.client_config() };
     let only_old =
         Metadata::connect(MetadataConfig { deadline: Duration::from_secs(2), ..only_old }).await.unwrap();
@@ -115,14 +114,14 @@ async fn partitioned_leader_serves_no_reads_or_writes() {
     let written = to_old.await.unwrap();
     assert_eq!(written, Err(MetadataError::OutcomeUnknown));
 
-    // Nodes that stayed with it would be called down by the one that leads now.
+    // It must stop accepting heartbeats, or the new leader would mark its nodes down.
     while only_old.heartbeat(Heartbeat::default()).await.is_ok() {
         assert!(Instant::now() < deadline, "the old leader still accepts heartbeats");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
 
     cluster.set_partitioned(old, false);
-    // What was not acknowledged may be sent again and then is decided; it is never both.
+    // An unacknowledged command can be resent, and then takes effect exactly once.
     assert_eq!(majority.metadata.commit(group, lost).await.unwrap(), Ok(IndexDone::Done));
     assert_eq!(majority.tag(key).await, Some(66));
     ticket.decided();
@@ -141,7 +140,7 @@ async fn leader_partitioned_past_log_purge_can_lead_again() {
     write(1).await;
     let old = leader_of(&writer.metadata, group).await;
 
-    // The first of them is under way at the old leader when the others elect a new one.
+    // The first write is in flight at the old leader when the others elect a new one.
     cluster.set_partitioned(old, true);
     for _ in 0..40 {
         write(2).await;
@@ -169,7 +168,7 @@ async fn leader_partitioned_past_log_purge_can_lead_again() {
 
     let new = leader_of(&writer.metadata, group).await;
     if new != old {
-        // Only these two have the last entry, so when the new one is gone the old one is elected.
+        // Only these two have the last entry, so the old leader is elected when the new one stops.
         let third = 6 - old - new;
         cluster.set_partitioned(third, true);
         write(3).await;
@@ -194,7 +193,7 @@ async fn returning_replica_catches_up_from_log_archive() {
     for number in 0..90 {
         writer.write(&key(number), 2).await;
     }
-    // The logs are purged behind what the third has, so far that nothing of what it lacks is left in them.
+    // Purge the logs beyond the third replica's position, so that they cannot bring it up to date.
     let ends = |status: &MetadataStatus| -> Vec<u64> {
         let groups = status.groups().filter(|view| view.group.0 > 0);
         groups.map(|view| view.last_log_index).collect()
@@ -218,7 +217,7 @@ async fn returning_replica_catches_up_from_log_archive() {
     wait_until_caught_up(&writer.metadata, 3).await;
     assert_eq!(*cluster.snapshots.started.borrow(), 0, "no table was copied");
 
-    // It has everything: with another gone it is needed for each write, and may lead.
+    // It has caught up. With another replica stopped, it is needed for every write, and may become leader.
     cluster.stop(1).await;
     for number in 0..90 {
         assert_eq!(writer.tag(&key(number)).await, Some(2));
@@ -246,7 +245,7 @@ async fn data_survives_full_restart() {
     for number in 0..100u8 {
         assert_eq!(after.tag(&format!("key-{number}")).await, Some(number));
     }
-    // The handle from before found its way, too, and so did its lease.
+    // The earlier client and its lease still work.
     writer.write("key-0", 200).await;
     assert_eq!(after.tag("key-0").await, Some(200));
 }

@@ -1,4 +1,4 @@
-//! A cluster for tests: replicas with folders, and between each two of them a proxy that can be cut.
+//! A test cluster: replicas in temporary directories, with a proxy between each pair to simulate partitions.
 
 use futures::FutureExt;
 use std::collections::{BTreeMap, BTreeSet};
@@ -30,15 +30,14 @@ pub fn key() -> ClusterKey {
     ClusterKey::from_bytes([7; 32])
 }
 
-/// What has to happen happens within this, also on a machine that does a lot besides: only a test that fails waits for so long.
+/// Long enough for a busy machine. Only a failing test waits this long.
 pub const TIMEOUT: Duration = Duration::from_secs(120);
 
 pub const NODE_DOWN_AFTER: Duration = Duration::from_secs(1);
 
 static PORTS: Mutex<BTreeSet<u16>> = Mutex::new(BTreeSet::new());
 
-/// An address that nobody else takes while nothing listens there: on a loopback host of this process's own, which no other test and no near end of a
-/// connection uses, and at a port that was not given out before.
+/// Returns an address that stays free while nothing listens on it: a loopback IP unique to this process, with a port not handed out before.
 pub fn free_address() -> SocketAddr {
     let [.., high, middle, low] = std::process::id().to_be_bytes();
     let host = Ipv4Addr::new(127, 1 + high % 250, middle, low.max(1));
@@ -53,10 +52,10 @@ pub fn free_address() -> SocketAddr {
 pub struct Cluster {
     dir: TempDir,
     pub addresses: BTreeMap<u64, SocketAddr>,
-    /// (from, to): what `from` takes for the address of `to`.
+    /// Keyed by `(from, to)`: the proxy through which `from` reaches `to`.
     proxies: BTreeMap<(u64, u64), Proxy>,
     pub servers: BTreeMap<u64, MetadataServer>,
-    /// On their way between replicas.
+    /// Controls snapshot transfers between replicas.
     pub snapshots: Arc<SnapshotGate>,
     pub log_retained_entries: u64,
     pub log_archive_bytes: u64,
@@ -64,14 +63,14 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Three replicas, begun.
+    /// Starts and bootstraps three replicas.
     pub async fn start() -> Self {
         let mut cluster = Self::prepare(2_000).await;
         cluster.start_all(true).await;
         cluster
     }
 
-    /// Three replicas that have not started yet. Where the log keeps few entries, there is no archive of it either, so that snapshots are sent.
+    /// Prepares three replicas without starting them. A small `log_retained_entries` also disables the log archive, so that snapshots are sent.
     pub async fn prepare(log_retained_entries: u64) -> Self {
         Self::prepare_replicas(3, log_retained_entries).await
     }
@@ -143,7 +142,7 @@ impl Cluster {
         self.servers.extend(started.await);
     }
 
-    /// As its configuration file says, which tells the first one to begin a cluster each time.
+    /// Starts a replica with its usual configuration, in which replica 1 always has `bootstrap` set.
     pub async fn start_one(&mut self, id: u64) -> Result<(), StartError> {
         let config = MetadataServerConfig { bootstrap: id == 1, ..self.config(id) };
         let server = MetadataServer::start(config).await?;
@@ -155,7 +154,7 @@ impl Cluster {
         self.servers.remove(&id).unwrap().shutdown().await;
     }
 
-    /// Does what a supervisor does, for as long as something is waited for: who says that it cannot go on is started again.
+    /// Restarts replicas that have reported a fatal error, as a supervisor would. Call it while waiting.
     pub async fn supervise(&mut self) {
         let has_failed = |server: &MetadataServer| server.fatal().now_or_never().is_some();
         let failed: Vec<u64> =
@@ -174,7 +173,7 @@ impl Cluster {
         }
     }
 
-    /// Cuts a replica off from its peers, or joins it again: what waited meanwhile arrives then. Clients still reach it.
+    /// Partitions a replica from its peers, or heals the partition, which delivers the held data. Clients can still reach it.
     pub fn set_partitioned(&self, id: u64, partitioned: bool) {
         for ((from, to), proxy) in &self.proxies {
             if *from == id || *to == id {
@@ -183,7 +182,7 @@ impl Cluster {
         }
     }
 
-    /// Breaks the connections of a replica with its peers, and loses what waits in them.
+    /// Resets a replica's connections with its peers, dropping any held data.
     pub fn break_connections(&self, id: u64) {
         let proxies = self.proxies.iter().filter(|((from, to), _)| *from == id || *to == id);
         proxies.for_each(|(_, proxy)| proxy.reset.notify_waiters());
@@ -203,7 +202,7 @@ impl Cluster {
         self.proxies.iter().filter(move |((_, to), _)| *to == id).map(|(_, proxy)| &*proxy.wire)
     }
 
-    /// Another address of a replica that was added later, at which its snapshots can be held back.
+    /// Starts a proxy for a replica that was added later, so that its snapshots can be held back.
     pub async fn proxy_for(&self, address: SocketAddr) -> SocketAddr {
         Proxy::start(address, Arc::clone(&self.snapshots)).await.address
     }
@@ -224,7 +223,7 @@ impl Cluster {
     }
 }
 
-/// A group that is led by the leader of group 0, and that leader.
+/// Returns an index group with the same leader as group 0, and that leader.
 pub async fn group_with_cluster_leader(metadata: &Metadata) -> Option<(MetaGroupId, u64)> {
     let leader = leader_of(metadata, MetaGroupId(0)).await;
     for group in metadata.index_groups() {
@@ -235,7 +234,7 @@ pub async fn group_with_cluster_leader(metadata: &Metadata) -> Option<(MetaGroup
     None
 }
 
-/// How the replicas fare, as soon as one answers.
+/// Returns the replicas' status, retrying until one responds.
 pub async fn status_of(metadata: &Metadata) -> MetadataStatus {
     let deadline = Instant::now() + TIMEOUT;
     loop {
@@ -284,7 +283,7 @@ impl Writer {
         self.metadata.group_of(self.bucket.id, &ObjectKey::new(key).unwrap())
     }
 
-    /// The envelope that makes `key` an empty object whose ETag tells `tag`.
+    /// Builds a command that makes `key` an empty object with `tag` as its ETag bytes.
     pub fn put(
         &self,
         id: CommandId,
@@ -338,10 +337,10 @@ pub async fn read(metadata: &Metadata, bucket: &Bucket, key: &str) -> Option<Obj
     }
 }
 
-/// Snapshots that replicas send each other, counted as they begin, and let through in this order.
+/// Counts snapshot transfers between replicas as they start, and admits them in that order.
 pub struct SnapshotGate {
     pub started: watch::Sender<u64>,
-    /// So many may pass.
+    /// Number of transfers allowed to proceed.
     pub allowed: watch::Sender<u64>,
 }
 
@@ -352,7 +351,7 @@ impl Default for SnapshotGate {
 }
 
 impl SnapshotGate {
-    /// Waits with bytes in which a snapshot begins until it may pass.
+    /// If `bytes` contains the start of a snapshot, waits until that snapshot is allowed.
     async fn wait_for_turn(&self, bytes: &[u8]) {
         if bytes.windows(8).any(|window| window == b"10-4snap") {
             let mut number = 0;
@@ -384,12 +383,12 @@ impl Wire {
     }
 }
 
-/// Forwards connections; while it is cut, bytes wait in it.
+/// Forwards connections, and holds their data while partitioned.
 struct Proxy {
     address: SocketAddr,
     partitioned: Arc<watch::Sender<bool>>,
     reset: Arc<Notify>,
-    /// Towards the replica.
+    /// The direction towards the replica.
     wire: Arc<Wire>,
 }
 
@@ -430,7 +429,7 @@ async fn forward(
     let mut buffer = vec![0; 64 << 10];
     while let Ok(count @ 1..) = from.read(&mut buffer).await {
         snapshots.wait_for_turn(&buffer[..count]).await;
-        // In packets, so that connections share a slow wire.
+        // Send small packets, so that connections share a slow link.
         for packet in buffer[..count].chunks(8 << 10) {
             wire.transmit(packet.len()).await;
             if partitioned.wait_for(|partitioned| !partitioned).await.is_err()

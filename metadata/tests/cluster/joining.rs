@@ -1,4 +1,4 @@
-//! Machines that have a token and no key.
+//! Tests joining by machines that have a token but not the cluster key.
 
 use crate::harness::{Cluster, key};
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use tenfour_types::HostPort;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn valid_token_receives_join_handler_payload() {
     let mut cluster = Cluster::prepare_replicas(1, 2_000).await;
-    // Some that no socket takes at once.
+    // A payload larger than a socket buffer.
     let payload = vec![7; 3 << 20];
     let expected = payload.clone();
     let handler: JoinHandler =

@@ -1,4 +1,4 @@
-//! Groups that move between replicas while clients write, and while whoever leads them ends.
+//! Tests moving groups between replicas under client load, and while their leaders restart.
 
 use crate::harness::{Cluster, TIMEOUT, Writer, leader_of, status_of};
 use crate::members::{purge, start_new_replica};
@@ -13,7 +13,7 @@ use tenfour_types::MetaGroupId;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Three replicas that vote, and a fourth that learns group 0. Groups move by command alone.
+/// Starts three voters and a fourth replica that is a learner of group 0. Automatic moves are disabled.
 async fn with_host() -> (Cluster, MetadataServer, Arc<Writer>) {
     let cluster = Cluster::start().await;
     let writer = Arc::new(Writer::new(cluster.connect().await).await);
@@ -27,7 +27,7 @@ fn move_command(group: MetaGroupId, from: u64, to: u64) -> ClusterCommand {
     ClusterCommand::MoveGroup { group, from, to }
 }
 
-/// Waits until no group moves.
+/// Waits until no move is in progress.
 async fn wait_for_moves(metadata: &Metadata) {
     let started = Instant::now();
     while let Some(current) = metadata.locations().await.unwrap().unwrap().current {
@@ -36,7 +36,7 @@ async fn wait_for_moves(metadata: &Metadata) {
     }
 }
 
-/// Waits until exactly these have a group, and nobody else has anything of it.
+/// Waits until exactly `replicas` run the group and are its voters.
 async fn wait_until_hosted_on(metadata: &Metadata, group: MetaGroupId, replicas: &[u64]) {
     let (started, expected) = (Instant::now(), BTreeSet::from_iter(replicas.iter().copied()));
     loop {
@@ -60,7 +60,7 @@ async fn group_moves_and_returns_under_load_without_leftovers() {
     let (mut cluster, host, writer) = with_host().await;
     let (metadata, group) = (writer.metadata.clone(), MetaGroupId(2));
     let load = Load::start(&writer);
-    // The leader itself goes, wherever it is.
+    // Move the group off its current leader.
     let leader = leader_of(&metadata, group).await;
     let others: Vec<u64> = (1..=3).filter(|id| *id != leader).collect();
     metadata.cluster(move_command(group, leader, 4)).await.unwrap().unwrap();
@@ -72,7 +72,7 @@ async fn group_moves_and_returns_under_load_without_leftovers() {
         assert!(started.elapsed() < TIMEOUT, "the group's directory was not removed");
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-    // One that has let go of a group knows that also after it has started again.
+    // A replica remembers across a restart that it has left a group.
     cluster.stop(leader).await;
     cluster.start_one(leader).await.unwrap();
     assert!(!tables.exists());
@@ -83,7 +83,7 @@ async fn group_moves_and_returns_under_load_without_leftovers() {
     metadata.cluster(move_command(group, others[0], leader)).await.unwrap().unwrap();
     wait_for_moves(&metadata).await;
     wait_until_hosted_on(&metadata, group, &[others[1], leader, 4]).await;
-    // It votes there: without it there is no majority now.
+    // The returned replica is a voter again: a majority now requires it.
     cluster.stop(others[1]).await;
     let written = load.stop().await;
     assert_eq!(listed(&writer).await, written);
@@ -98,7 +98,7 @@ async fn move_resumes_after_replica_restarts() {
     let load = Load::start(&writer);
     metadata.cluster(move_command(group, 1, 4)).await.unwrap().unwrap();
     for round in 0..4 {
-        // By turns who leads the group, and who has it moved.
+        // Alternately restart the leader of group 0, which drives the move, and the group's own leader.
         let id = leader_of(&metadata, MetaGroupId(round % 2)).await;
         if cluster.servers.contains_key(&id) {
             cluster.stop(id).await;
@@ -108,7 +108,7 @@ async fn move_resumes_after_replica_restarts() {
     wait_for_moves(&metadata).await;
     wait_until_hosted_on(&metadata, group, &[2, 3, 4]).await;
 
-    // A group that came there is split there, and the new one goes by itself to who has fewer.
+    // A moved group splits on its new replicas, and automatic moves then even out the load.
     let child = begin_split(&metadata, group).await;
     wait_for_split(&mut cluster, &metadata).await;
     wait_until_hosted_on(&metadata, child, &[2, 3, 4]).await;
@@ -139,10 +139,10 @@ async fn group_moved_away_before_starting_leaves_no_data() {
         assert!(started.elapsed() < TIMEOUT, "{:?}", splits(&metadata).await);
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-    // One that has its copy is away from before the keys are divided until the new group is elsewhere.
+    // A replica with a copy is down from before the keys are divided until the new group has moved.
     cluster.stop(2).await;
     cluster.start_one(3).await.unwrap();
-    // As soon as there is a majority again.
+    // Wait for a majority.
     drop(cluster.connect().await);
     wait_for_split(&mut cluster, &metadata).await;
     metadata.cluster(move_command(child, 2, 4)).await.unwrap().unwrap();

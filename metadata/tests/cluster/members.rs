@@ -1,4 +1,4 @@
-//! Replicas that fall behind, join, and leave.
+//! Tests replicas that fall behind, join and leave.
 
 use crate::harness::{Cluster, TIMEOUT, Writer, free_address, status_of};
 use std::net::SocketAddr;
@@ -19,7 +19,7 @@ async fn lagging_replica_catches_up_by_snapshot() {
     }
     purge(&cluster, &writer.metadata).await;
     cluster.start_one(3).await.unwrap();
-    // The replica that was away is needed for a majority now.
+    // A majority now requires the replica that was down.
     wait_until_caught_up(&writer.metadata, 3).await;
     cluster.stop(1).await;
     for number in 0..60u8 {
@@ -77,7 +77,7 @@ async fn a_lost_replica_is_replaced_by_a_new_one() {
     for group in writer.metadata.index_groups() {
         assert_eq!(status.group(group).unwrap().voters, [1, 2, 4]);
     }
-    // One of the old is lost as well: the new one votes and has everything.
+    // Lose another original replica. The new one is a voter, and has all data.
     cluster.stop(1).await;
     let peers = vec![cluster.addresses[&2].into(), listen.into()];
     let config = MetadataConfig { peers, ..cluster.client_config() };
@@ -95,7 +95,7 @@ async fn a_lost_replica_is_replaced_by_a_new_one() {
 async fn replicas_with_lost_stores_rejoin_and_last_original_can_leave() {
     let (mut cluster, writer) = replaceable_cluster().await;
 
-    // Taken away under it. What it is just writing may come in between.
+    // Remove the directory under the running replica, retrying since it may be creating files.
     while std::fs::remove_dir_all(cluster.dir(3)).is_err() {}
     let reason = tokio::time::timeout(TIMEOUT, cluster.servers[&3].fatal()).await.unwrap();
     assert!(reason.contains("directory was removed"), "{reason}");
@@ -118,7 +118,7 @@ async fn replicas_with_lost_stores_rejoin_and_last_original_can_leave() {
     wait_for_voters(&mut cluster, &writer.metadata, &[1, 4, 5]).await;
     assert!(cluster.dir(2).join("lost/log/db").exists(), "the damaged store is kept");
 
-    // Started again, it is who it has become.
+    // After a restart, it keeps its new id.
     cluster.stop(2).await;
     cluster.start_one(2).await.unwrap();
     wait_until_caught_up(&writer.metadata, 5).await;
@@ -130,7 +130,7 @@ async fn replicas_with_lost_stores_rejoin_and_last_original_can_leave() {
     writer.write("after", 1).await;
     assert_eq!(writer.tag("after").await, Some(1));
 
-    // Also without the option, once that has done its work. A folder that another replica of the file should have is refused as before.
+    // It also keeps that id without `replace_lost`. A directory that belongs to another configured replica is still rejected.
     cluster.stop(2).await;
     cluster.replace_lost = false;
     cluster.start_one(2).await.unwrap();
@@ -140,7 +140,7 @@ async fn replicas_with_lost_stores_rejoin_and_last_original_can_leave() {
     config.peers.insert(5, free_address().into());
     let error = MetadataServer::start(config).await.err().unwrap();
     assert!(error.to_string().contains("belongs to replica 5"), "{error}");
-    // Nor does a copy of it serve a new replica: two would vote as one.
+    // A copy of the directory cannot be used for a new replica either, since two would vote under one id.
     let mut config = cluster.config(2);
     let address = config.peers.remove(&2).unwrap();
     (config.id, config.peers) = (9, config.peers.into_iter().chain([(9, address)]).collect());
@@ -150,7 +150,7 @@ async fn replicas_with_lost_stores_rejoin_and_last_original_can_leave() {
     cluster.start_one(2).await.unwrap();
     wait_until_caught_up(&writer.metadata, 5).await;
 
-    // The one that began the cluster is told to whenever it starts, and meets nobody under an id that it knows.
+    // Replica 1 always starts with `bootstrap`, and now knows none of its peers' ids.
     std::fs::remove_dir_all(cluster.dir(1)).unwrap();
     cluster.start_one(1).await.unwrap();
     wait_for_voters(&mut cluster, &writer.metadata, &[4, 5, 6]).await;
@@ -192,7 +192,7 @@ async fn client_survives_migration_of_all_replicas() {
         members.remove(&old);
         writer.metadata.change_voters(Some(new), Some(old)).await.unwrap();
         writer.write(&format!("moved-{old}"), 1).await;
-        // Who has heard of what came after the change has learned where the members are.
+        // A client that has seen a later change has also learned the new membership.
         let access_key = format!("user-{old}");
         let user = User { access_key: access_key.clone(), ..cluster.config(1).root_user.unwrap() };
         let change = ClusterCommand::PutUser { user: User { root: false, ..user } };
@@ -205,7 +205,7 @@ async fn client_survives_migration_of_all_replicas() {
         cluster.stop(old).await;
         writer.write(&format!("stopped-{old}"), 1).await;
     }
-    // Nobody is left at the addresses that the handle was given, and one of those that it learned may be lost.
+    // No replica is left at the client's initial addresses, and it survives losing one of those that it learned.
     moved.remove(0).shutdown().await;
     writer.write("after", 1).await;
     for key in ["before", "moved-1", "stopped-3", "after"] {
@@ -249,7 +249,7 @@ async fn lost_learner_does_not_block_rejoin() {
     cluster.stop(3).await;
     std::fs::remove_dir_all(cluster.dir(3)).unwrap();
     cluster.start_one(3).await.unwrap();
-    // Whoever is joining at that time is not taken out with it.
+    // Removing the lost learner does not remove a replica that is joining concurrently.
     metadata.change_voters(None, Some(4)).await.unwrap();
     wait_for_voters(&mut cluster, &metadata, &[1, 2, 5]).await;
 }
@@ -260,7 +260,7 @@ async fn rejoin_succeeds_if_lost_member_is_removed_meanwhile() {
     cluster.stop(3).await;
     std::fs::remove_dir_all(cluster.dir(3)).unwrap();
 
-    // Group 0 has it, and the first index group's snapshot does not arrive.
+    // Let it join group 0, but hold back the first index group's snapshot.
     cluster.snapshots.allowed.send_replace(0);
     cluster.start_one(3).await.unwrap();
     let deadline = Instant::now() + TIMEOUT;
@@ -286,7 +286,7 @@ async fn concurrent_joins_succeed_when_removed_replica_is_contacted_first() {
     let (_fourth, listen) = start_new_replica(&cluster, 4).await;
     metadata.add_replica(4, listen).await.unwrap();
     metadata.change_voters(Some(4), Some(1)).await.unwrap();
-    // The first still runs, and knows nothing of these.
+    // Replica 1 is still running, and does not know the replicas added next.
     let (_fifth, listen) = start_new_replica(&cluster, 5).await;
     metadata.add_replica(5, listen).await.unwrap();
     let (_sixth, listen) = start_new_replica(&cluster, 6).await;
@@ -296,7 +296,7 @@ async fn concurrent_joins_succeed_when_removed_replica_is_contacted_first() {
     wait_for_voters(&mut cluster, &metadata, &[3, 4, 5, 6]).await;
 }
 
-/// Replicas that join again when they lose their stores, and can learn what was written by a snapshot only.
+/// Starts a cluster with `replace_lost`, and purges its logs so that a rejoining replica needs a snapshot.
 async fn replaceable_cluster() -> (Cluster, Writer) {
     let mut cluster = Cluster::prepare(5).await;
     cluster.replace_lost = true;
@@ -309,7 +309,7 @@ async fn replaceable_cluster() -> (Cluster, Writer) {
     (cluster, writer)
 }
 
-/// A replica with an empty folder, which nobody has added yet, and where it listens.
+/// Starts a replica with an empty directory, without adding it. Returns it and its address.
 pub async fn start_new_replica(cluster: &Cluster, id: u64) -> (MetadataServer, SocketAddr) {
     let listen = free_address();
     let mut config = MetadataServerConfig { id, listen, dir: cluster.dir(id), ..cluster.config(1) };
@@ -318,14 +318,14 @@ pub async fn start_new_replica(cluster: &Cluster, id: u64) -> (MetadataServer, S
     (MetadataServer::start(config).await.unwrap(), listen)
 }
 
-/// A new membership would begin the replication again, and a snapshot that takes longer than the client's patience would never arrive.
+/// Asserts that adding a replica again writes nothing. A new membership would restart replication, so a snapshot slower than the client's timeout would never finish.
 async fn assert_repeat_is_noop(metadata: &Metadata, id: u64, address: SocketAddr) {
     let logs = async || {
         let status = status_of(metadata).await;
         let groups = metadata.index_groups().into_iter().map(|group| status.group(group).cloned().unwrap());
         groups.map(|view| (view.term, view.last_log_index)).collect::<Vec<_>>()
     };
-    // Others may write meanwhile, but not each time.
+    // Retry, since other writes may interfere.
     for _ in 0..100 {
         let before = logs().await;
         metadata.add_replica(id, address).await.unwrap();
@@ -336,7 +336,7 @@ async fn assert_repeat_is_noop(metadata: &Metadata, id: u64, address: SocketAddr
     panic!("every repeated add_replica wrote to the log");
 }
 
-/// Waits until exactly these vote in every group.
+/// Waits until every group has exactly these voters, and no learners.
 pub async fn wait_for_voters(cluster: &mut Cluster, metadata: &Metadata, voters: &[u64]) {
     let deadline = Instant::now() + TIMEOUT;
     loop {
@@ -352,7 +352,7 @@ pub async fn wait_for_voters(cluster: &mut Cluster, metadata: &Metadata, voters:
     }
 }
 
-/// Has all logs purged, and waits until they are.
+/// Triggers a purge of all logs, and waits for it.
 pub async fn purge(cluster: &Cluster, metadata: &Metadata) {
     for server in cluster.servers.values() {
         server.checkpoint().await;
@@ -369,7 +369,7 @@ pub async fn purge(cluster: &Cluster, metadata: &Metadata) {
     }
 }
 
-/// Has the replicas that do not lead purge their logs of the index groups past what all had before.
+/// Waits until a follower of each index group has purged its log past the position in `before`.
 async fn purge_past(cluster: &Cluster, metadata: &Metadata, before: &MetadataStatus) {
     for server in cluster.servers.values() {
         server.checkpoint().await;
@@ -408,7 +408,7 @@ pub async fn wait_until_caught_up(metadata: &Metadata, id: u64) {
 
 fn has_caught_up(status: &MetadataStatus, id: u64) -> bool {
     let replica = status.replicas.iter().find(|(_, replica)| replica.replica == id);
-    // Without a word of its leader, nobody knows how far a group is.
+    // A group's position is known only if its leader has responded.
     let is_reachable = |leader| status.replicas.iter().any(|(_, replica)| Some(replica.replica) == leader);
     let level = |group: &GroupStatus| {
         let leader_view = status.group(group.group).filter(|view| is_reachable(view.leader));

@@ -1,4 +1,4 @@
-//! A cut through all groups while they change, and a cluster that is founded again from it.
+//! Tests taking a consistent snapshot of all groups while they change, and restoring a cluster from it.
 
 use crate::harness::{CLUSTER, Cluster, ROOT, TIMEOUT, Writer, read, status_of};
 use crate::members::{wait_for_voters, wait_until_caught_up};
@@ -20,7 +20,7 @@ use tenfour_types::{
     Versioning,
 };
 
-/// All snapshots of a cut, as somebody would store them.
+/// Takes a full backup, and returns its catalogue and snapshots.
 async fn back_up(metadata: &Metadata) -> (Catalogue, Vec<Vec<u8>>) {
     store(metadata.export_all().await.unwrap(), 4).await
 }
@@ -45,7 +45,7 @@ async fn store(exports: Vec<Export>, number: u64) -> (Catalogue, Vec<Vec<u8>>) {
     (Catalogue { cluster: CLUSTER, number, taken_ms: 1, parts }, snapshots)
 }
 
-/// How far a backup goes in each index group.
+/// Returns a backup's log position in each index group.
 fn log_positions(catalogue: &Catalogue) -> LogPositions {
     catalogue.parts.iter().skip(1).map(|part| (part.group, part.applied)).collect()
 }
@@ -67,7 +67,7 @@ async fn put_retained(writer: &Writer, key: &str, tag: u8) -> VersionId {
     version
 }
 
-/// The ETag's tag of a version, and its attributes.
+/// Returns a version's ETag tag and attributes.
 async fn read_version(writer: &Writer, key: &str, version: VersionId) -> (u8, Attributes) {
     let (bucket, name, version) = (writer.bucket.id, ObjectKey::new(key).unwrap(), VersionRef::Id(version));
     let query = IndexQuery::Version { bucket, key: name, version: Some(version), range: None, part: None };
@@ -93,7 +93,7 @@ async fn cluster_is_restored_from_backup_after_losing_all_replicas() {
     for key in 0..40u8 {
         writer.write(&format!("key-{key}"), key).await;
     }
-    // Buckets come and go, and so do fences, while the groups are cut.
+    // Create buckets, and so fences, while the snapshot is taken.
     let (stop, stopped) = tokio::sync::watch::channel(false);
     let busy = tokio::spawn({
         let metadata = writer.metadata.clone();
@@ -166,7 +166,7 @@ async fn cluster_is_restored_from_backup_after_losing_all_replicas() {
         assert_eq!(view.manifest.etag.md5[0], key);
     }
     assert!(read(&metadata, &writer.bucket, "late").await.is_none());
-    // Versions and settings are as they were, and what was locked is.
+    // Versions, settings and object locks are restored.
     let vault = Writer { metadata: metadata.clone(), lease: metadata.lease("vault").await.unwrap(), ..vault };
     let settings = metadata.refresh_config().await.unwrap().settings_of(vault.bucket.id);
     assert_eq!((settings.versioning, settings.object_lock.is_some()), (Versioning::Enabled, true));
@@ -188,7 +188,7 @@ async fn cluster_is_restored_from_backup_after_losing_all_replicas() {
         assert_eq!(rejected, Err(IndexRejection::Locked));
         ticket.decided();
     }
-    // Who slept through it all is refused as soon as the group has heard of it, and whoever comes gets a lease that nobody ever had.
+    // An old lease is rejected once the group has seen its end, and new leases get ids that were never used.
     let deadline = Instant::now() + TIMEOUT;
     loop {
         let old = writer.put(writer.lease.command().id(), "key-1", 7, Precondition::None);
@@ -206,7 +206,7 @@ async fn cluster_is_restored_from_backup_after_losing_all_replicas() {
         Ok(ClusterDone::Backup(7)),
         "backup numbers are never reused"
     );
-    // All replicas go on, none had to be told anything.
+    // The restored replicas work without further setup.
     cluster.stop(2).await;
     writer.write("after", 4).await;
     assert_eq!(writer.tag("after").await, Some(4));
@@ -228,7 +228,7 @@ async fn incremental_chain_restores_any_point_across_failovers() {
             writer.write(&format!("key-{key}"), number as u8 * 50 + key).await;
         }
         writer.write(&format!("new-{number}"), number as u8).await;
-        // Every replica is gone for a while, also the one that led.
+        // Restart each replica in turn, including the leader.
         let restarted = number - 1;
         cluster.stop(restarted).await;
         writer.write("meanwhile", number as u8).await;
@@ -288,7 +288,7 @@ async fn incremental_chain_restores_any_point_across_failovers() {
         }
         assert_eq!(tag("meanwhile".to_owned()).await, Some(number as u8));
         assert_eq!(tag("new-4".to_owned()).await.is_some(), number == 4);
-        // What was lost with the later moment is not continued by an increment.
+        // A restore ends the series, so that no increment builds on the lost state.
         let series = match metadata.cluster_query(ClusterQuery::BackupSeries).await.unwrap() {
             ClusterResponse::BackupSeries(series) => series,
             other => panic!("{other:?}"),
@@ -350,7 +350,7 @@ async fn cluster_is_restored_from_last_replica_and_others_rejoin() {
     }
     let writer = Writer::new(metadata.clone()).await;
     writer.write("after", 1).await;
-    // Two machines in the places of those that are gone.
+    // Replace the two lost replicas.
     cluster.replace_lost = true;
     cluster.start_together(&[1, 2], false).await;
     wait_for_voters(&mut cluster, &metadata, &[3, 4, 5]).await;

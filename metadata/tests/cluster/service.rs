@@ -1,4 +1,4 @@
-//! What the handle promises while nothing fails.
+//! Tests the client's guarantees in the absence of failures.
 
 use crate::harness::{Cluster, NODE_DOWN_AFTER, ROOT, TIMEOUT, Writer, key, read, status_of};
 use futures::StreamExt;
@@ -129,7 +129,7 @@ async fn bucket_command_returns_after_all_fences_commit() {
     assert_eq!(status.fences_pending, []);
     let config = metadata.refresh_config().await.unwrap();
     assert_eq!(config.buckets.values().next(), Some(&bucket));
-    // What has not changed does not travel again.
+    // An unchanged configuration is not sent again.
     let since = async |known| metadata.cluster_query(ClusterQuery::ConfigSince { known }).await.unwrap();
     assert_eq!(since(config.version).await, ClusterResponse::ConfigUpToDate);
     let older = ConfigVersion(config.version.0 - 1);
@@ -173,7 +173,7 @@ async fn silent_node_is_marked_down_and_up_on_heartbeat() {
     let collect = GcProgress { copies_buried: 7, ..GcProgress::default() };
     let heartbeat =
         || Heartbeat { node, epoch: metadata.map().epoch, repair, collect, ..Heartbeat::default() };
-    // The state reaches this handle through its own follower.
+    // The client learns the state from its background map updates.
     let becomes = async |state: NodeState, beating: bool| {
         let deadline = Instant::now() + TIMEOUT;
         while Instant::now() < deadline {
@@ -190,14 +190,14 @@ async fn silent_node_is_marked_down_and_up_on_heartbeat() {
     assert!(becomes(NodeState::Up, true).await);
     assert!(becomes(NodeState::Down, false).await, "a silent node was not marked down");
     assert!(becomes(NodeState::Up, true).await, "a node with heartbeats was not marked up");
-    // One that registers again is up at once, and is not judged by when it was heard of before.
+    // A node that registers again is up immediately, regardless of its last heartbeat.
     assert!(becomes(NodeState::Down, false).await);
     loop {
         let started = Instant::now();
         let up = metadata.cluster(register.clone()).await.unwrap().unwrap();
         tokio::time::sleep(Duration::from_millis(600)).await;
         let map = metadata.refresh_map().await.unwrap();
-        // On a busy machine so much time may have passed that it is down again.
+        // On a busy machine, it may already have been marked down again.
         if started.elapsed() < NODE_DOWN_AFTER {
             assert_eq!((map.nodes[&node].state, ClusterDone::Epoch(map.epoch)), (NodeState::Up, up));
             return;
@@ -214,7 +214,7 @@ async fn cluster_time_follows_majority_and_is_committed_only_when_needed() {
         let register = ClusterCommand::RegisterNode { node: NodeId(node), endpoints, rack, targets };
         metadata.cluster(register).await.unwrap().unwrap();
     }
-    // One of them is ten years ahead.
+    // One node's clock is ten years ahead.
     let (right_ms, ahead_ms) = (1_800_000_000_000, 2_100_000_000_000);
     let heartbeat = async || {
         for (node, clock_ms) in (1..).map(NodeId).zip([right_ms, ahead_ms, right_ms]) {
@@ -261,7 +261,7 @@ async fn opening_node_is_down_but_not_silent() {
         let _ = metadata.heartbeat(opening).await;
         let response = metadata.cluster_query(ClusterQuery::Status).await.unwrap();
         let ClusterResponse::Status(status) = response else { panic!("{response:?}") };
-        // A silent one is not called down before it was silent for so long.
+        // A recent heartbeat shows that it is down because it is opening, and not because it is silent.
         let silent = status.silent_ms.get(&node).map(|silent| Duration::from_millis(*silent));
         let is_heard = silent.is_some_and(|silent| silent < NODE_DOWN_AFTER);
         if status.map.nodes[&node].state == NodeState::Down && is_heard {
@@ -329,7 +329,7 @@ async fn large_backlog_is_released_after_reader_ends() {
     futures::stream::iter(0..4_000).for_each_concurrent(256, |_| writer.write("key", 1)).await;
     assert!(matches!(waiting().await, IndexResponse::PendingRelease(Some(_))));
     drop(reader);
-    // How many it takes depends on how busy the group is.
+    // The number of rounds needed depends on the group's load.
     let deadline = Instant::now() + TIMEOUT;
     while waiting().await != IndexResponse::PendingRelease(None) {
         assert!(Instant::now() < deadline, "{:?}", waiting().await);
@@ -337,7 +337,7 @@ async fn large_backlog_is_released_after_reader_ends() {
     }
 }
 
-/// What became of a command that may be given again. On a busy machine a majority can take a large entry too late.
+/// Retries an idempotent command until it has an outcome. On a busy machine, a large entry can time out.
 pub async fn retry_until_decided<T>(attempt: impl AsyncFn() -> Result<T, MetadataError>) -> T {
     let deadline = Instant::now() + TIMEOUT;
     loop {
@@ -357,7 +357,7 @@ async fn command_size_is_limited_to_entry_size() {
         let etag = ETag { md5: [9; 16], parts: Some(1) };
         writer.put(writer.lease.command().id(), "large", 1, Precondition::Match(vec![etag; count]))
     };
-    // The largest that fit take a log entry each, and all replicas take them.
+    // Commands of the maximum size take one log entry each, and replicate to all replicas.
     for _ in 0..6 {
         let reply =
             retry_until_decided(async || writer.metadata.commit(group, with_etags(57_000)).await).await;
@@ -393,7 +393,7 @@ async fn lease_holder_sends_keepalives_and_learns_of_expiry() {
     let silent = Duration::from_millis(status.holders_silent_ms[&lease.id()]);
     assert!(silent <= before.elapsed(), "{silent:?}");
     assert!(!lease.is_ended());
-    // It writes nothing, so nothing is ever refused to it.
+    // The holder writes nothing, so it cannot learn of the end from a rejection.
     let end = ClusterCommand::EndLease { lease: lease.id() };
     metadata.cluster(end).await.unwrap().unwrap();
     lease.publish().await.unwrap();
@@ -417,7 +417,7 @@ async fn vanished_client_is_probed() {
             return;
         }
         assert!(Instant::now() < deadline, "{timers:?}");
-        // One that has only been accepted has no timer yet.
+        // A newly accepted connection has no timer yet.
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }

@@ -1,4 +1,4 @@
-//! Replicas that their leaders reach slowly, or not at all.
+//! Tests replicas behind slow or partitioned links.
 
 use crate::harness::{Cluster, TIMEOUT, Writer, status_of};
 use crate::members::wait_until_caught_up;

@@ -19,7 +19,7 @@ pub async fn splits(metadata: &Metadata) -> Splits {
     }
 }
 
-/// Begins to split a group; the one that is to come out of it.
+/// Starts splitting a group, and returns the new group's id.
 pub async fn begin_split(metadata: &Metadata, group: MetaGroupId) -> MetaGroupId {
     match metadata.cluster(ClusterCommand::SplitGroup { group }).await.unwrap().unwrap() {
         ClusterDone::Group(child) => child,
@@ -55,7 +55,7 @@ pub async fn listed(writer: &Writer) -> Vec<String> {
     }
 }
 
-/// Each writer has keys of its own, and reads back at once what it has written; how many each has written.
+/// Concurrent writers that each write their own keys, and immediately read them back.
 pub struct Load {
     stop: Arc<AtomicBool>,
     written: Vec<Arc<AtomicU64>>,
@@ -82,7 +82,7 @@ impl Load {
         Self { stop, written, tasks }
     }
 
-    /// All keys that were written.
+    /// Stops the writers, and returns all keys written.
     pub async fn stop(self) -> Vec<String> {
         self.stop.store(true, Ordering::Relaxed);
         for task in self.tasks {
@@ -95,7 +95,7 @@ impl Load {
     }
 }
 
-/// As a gateway does: who was authorised by an old version looks again, and sends under a new name.
+/// Writes as a gateway does: after a rejection, refreshes the configuration and retries with a new command id.
 async fn write(writer: &Writer, key: &str, tag: u8) {
     let started = Instant::now();
     loop {
@@ -108,7 +108,7 @@ async fn write(writer: &Writer, key: &str, tag: u8) {
                 assert!(started.elapsed() < TIMEOUT, "{rejection}");
                 writer.metadata.refresh_config().await.unwrap();
             }
-            // Written again, it is the same.
+            // Repeating the write is harmless.
             Err(error) => assert!(error.is_retryable() && started.elapsed() < TIMEOUT, "{error}"),
         }
     }
@@ -152,7 +152,7 @@ async fn split_under_load_loses_and_duplicates_nothing() {
     assert_eq!(listed(&writer).await, written);
     assert!(written.len() > 100, "{}", written.len());
 
-    // All of it is there after all replicas have started again, also in groups that are no part of the configuration.
+    // All data survives a full restart, including groups that are not in the configuration file.
     cluster.stop_all().await;
     cluster.start_all(false).await;
     let writer = Writer {
@@ -168,7 +168,7 @@ async fn split_under_load_loses_and_duplicates_nothing() {
     cluster.stop_all().await;
 }
 
-/// Waits until all replicas are at one entry of a group, and compares their rows then. One that is known by two addresses is asked twice.
+/// Waits until all replicas have applied the same entry of a group, and compares their rows. A replica with two addresses is queried twice.
 async fn assert_replicas_match(metadata: &Metadata, group: MetaGroupId) {
     let started = Instant::now();
     loop {
@@ -192,7 +192,7 @@ async fn split_resumes_after_replica_restarts() {
     let (mut round, started) = (0, Instant::now());
     while let Some(split) = splits(&writer.metadata).await.current {
         assert!(started.elapsed() < TIMEOUT, "{split:?}");
-        // One after the other, whatever it is doing just then.
+        // Restart each replica in turn, at an arbitrary point in the split.
         round += 1;
         if round <= 6 {
             let id = round % 3 + 1;
@@ -223,7 +223,7 @@ async fn returning_replica_gets_new_group_and_splits_are_serial() {
         assert!(started.elapsed() < TIMEOUT);
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    // Without the copy of every voter nothing is divided.
+    // The keys are not divided until every voter has a copy.
     tokio::time::sleep(Duration::from_secs(1)).await;
     assert_eq!(splits(metadata).await.current.unwrap().phase, SplitPhase::Copying);
     metadata.cluster(ClusterCommand::CancelSplit).await.unwrap().unwrap();
@@ -231,7 +231,7 @@ async fn returning_replica_gets_new_group_and_splits_are_serial() {
     let rejected = metadata.cluster(ClusterCommand::CancelSplit).await.unwrap();
     assert!(rejected.is_err(), "{rejected:?}");
 
-    // The next one has the same number, and the copies that are there are of another group.
+    // The next split reuses the group number, while the leftover copies are of a different parent.
     begin_split(metadata, MetaGroupId(1)).await;
     cluster.start_one(3).await.unwrap();
     wait_for_split(&mut cluster, &writer.metadata).await;

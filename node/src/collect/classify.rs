@@ -1,7 +1,6 @@
-//! Which of some copies are garbage, by what metadata says of their stripes and by a map.
+//! Classifies shard copies as garbage or needed, from their stripes' states and the cluster map.
 //!
-//! Invariant: what is to be buried is judged by a map that was asked for after the rows. A slot that is whole in it became so when every
-//! index group had committed its move, and so for every row: one that was written by an older map has an override.
+//! Invariant: a copy is tombstoned only on the basis of a map fetched after the rows. A slot is complete in that map only once every index group has committed its move, so this holds for every row: one written under an older map has an override.
 
 use super::{CollectError, Worker};
 use crate::store::StoredCopy;
@@ -12,29 +11,29 @@ use tenfour_placement::ClusterMap;
 use tenfour_types::bugs::{Bug, is_planted};
 use tenfour_types::{MetaGroupId, ShardIndex, StripeId, TargetId};
 
-/// How the map is come by.
+/// Which cluster map to use.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum MapSource {
-    /// The one that this node knows: good enough for a first look.
+    /// The node's cached map; sufficient for the first pass.
     Cached,
-    /// The newest, asked for after the rows.
+    /// The newest map, fetched after the rows.
     Latest,
 }
 
-/// Copies, sorted.
+/// The result of classifying copies.
 #[derive(Default, Debug)]
 pub(super) struct Classified {
     pub(super) garbage: Vec<StoredCopy>,
-    /// Of stripes that a commit may still name.
+    /// Copies of stripes that may still be committed.
     pub(super) open: u64,
-    /// Of stripes that metadata has never heard of.
+    /// Copies of stripes that the metadata does not know.
     pub(super) unknown: u64,
-    /// The log index that each group had applied when it was asked.
+    /// The log index that each group had applied when it was queried.
     pub(super) applied: BTreeMap<MetaGroupId, u64>,
 }
 
 impl Worker {
-    /// Sorts copies of a target, which are in the order of their stripes.
+    /// Classifies a target's copies, which must be sorted by stripe.
     pub(super) async fn classify(
         &self,
         target: TargetId,
@@ -68,7 +67,7 @@ impl Worker {
             MapSource::Cached => self.metadata.map(),
             MapSource::Latest => self.metadata.refresh_map().await?,
         };
-        // Backups of the metadata have no rows; who keeps them removes them.
+        // Metadata backups have no rows; backup retention removes them.
         for copy in copies.iter().filter(|copy| !copy.key.stripe.is_backup()) {
             let outcome = outcomes.get(&copy.key.stripe).unwrap_or(&StripeState::Unknown);
             match outcome {
@@ -86,8 +85,7 @@ impl Worker {
     }
 }
 
-/// Whether somebody may look for the copy on this target, now or by a word of repair that is still on its way: an override names it,
-/// or the shard's slot is here, or was here and is not whole elsewhere.
+/// Returns whether a reader may need the copy on this target, now or after a repair command in flight: an override references it, or the shard's slot is on this target or is still moving away from it.
 fn is_needed(map: &ClusterMap, outcome: &StripeState, index: ShardIndex, target: TargetId) -> bool {
     match outcome {
         StripeState::Garbage => false,
@@ -116,7 +114,7 @@ mod by_clock {
     const TIMEOUT: Duration = Duration::from_millis(500);
     static FIRST_SEEN: Mutex<BTreeMap<StripeId, SystemTime>> = Mutex::new(BTreeMap::new());
 
-    /// Whether a stripe was first seen so long ago that nobody waits for its commit any more, as one may think.
+    /// The bug: assumes that a stripe first seen long ago will never be committed.
     pub(super) fn is_expired(stripe: StripeId) -> bool {
         let since = |seen: &SystemTime| seen.elapsed().unwrap_or_default();
         is_planted(Bug::CollectByClock)
@@ -150,7 +148,7 @@ mod tests {
             (4, 40, false),
             (4, 3, false),
             (5, 50, true),
-            (5, 5, true), // Repair may have found it there, and be about to say so.
+            (5, 5, true), // Repair may have found the copy at its home, and be about to clear the override.
             (6, 50, false),
         ] {
             assert_eq!(is_needed(&row, index, target), needed, "{index} on {target}");

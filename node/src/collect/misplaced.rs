@@ -1,7 +1,6 @@
-//! Copies that are where they belong, which are nearly all: metadata tells which stripes a target's placement groups have, a list for thousands of copies, and
-//! is asked about the others one by one.
+//! Filters out copies that are at their home, which is nearly all of them. One metadata query lists the stripes of a target's placement groups for thousands of copies, so that only the rest need individual lookups.
 //!
-//! Invariant: a copy is only left out here that [`Worker::classify`] would not call garbage either.
+//! Invariant: a copy is filtered out only if [`Worker::classify`] would not treat it as garbage either.
 
 use super::{CollectError, Worker};
 use crate::store::StoredCopy;
@@ -31,13 +30,13 @@ impl TargetSlots {
 }
 
 impl Worker {
-    /// Those of some copies, which are in the order of their stripes, that are not at home or have no row.
+    /// Returns the copies that are not at their home or have no stripe row. `copies` must be sorted by stripe.
     pub(super) async fn misplaced(
         &self,
         slots: &TargetSlots,
         copies: Vec<StoredCopy>,
     ) -> Result<Vec<StoredCopy>, CollectError> {
-        // Older replicas do not know the question, and the bug is in the answer to the other one.
+        // Older replicas do not support this query, and the planted bug affects only the per-stripe lookup.
         if self.metadata.level() == Level::FIRST || is_planted(Bug::NoPin) {
             return Ok(copies);
         }

@@ -42,7 +42,7 @@ use tokio::sync::{Notify, watch};
 use tokio::task::JoinError;
 use tokio::time::sleep;
 
-/// Garbage collection of a running node. Dropping it ends it; what it has buried stays buried.
+/// A node's garbage collector. Dropping it stops the task.
 pub struct Collector {
     counters: Arc<Counters>,
     opened: watch::Receiver<Targets>,
@@ -59,7 +59,7 @@ impl Collector {
         Self { counters, opened, _task }
     }
 
-    /// What it has done, and what it knows of.
+    /// Returns the progress counters.
     pub fn progress(&self) -> GcProgress {
         let targets = self.opened.borrow().clone();
         let sum = |metric: fn(&Target<Buffer>) -> u64| targets.values().map(|target| metric(target)).sum();
@@ -71,7 +71,7 @@ impl Collector {
     }
 }
 
-/// What every round works with.
+/// State shared by all rounds.
 struct Worker {
     metadata: Metadata,
     limiter: RateLimiter,
@@ -79,7 +79,7 @@ struct Worker {
     counters: Arc<Counters>,
 }
 
-/// Why a round was not finished.
+/// Why a round failed.
 #[derive(Debug, thiserror::Error)]
 enum CollectError {
     #[error("metadata request failed: {0}")]
@@ -96,12 +96,12 @@ enum CollectError {
     Sweep(#[from] JoinError),
 }
 
-/// The targets that a round looks at: they were open when it began, and no earlier look at them goes on.
+/// The targets of a round: open when it started, and with no earlier sweep still running.
 type DueTargets = BTreeMap<TargetId, Arc<Target<Buffer>>>;
-/// The looks at targets whose disks do not answer. They go on when these do: what is to be buried must not be called good before.
+/// Sweeps of unresponsive disks. They are not cancelled, since a copy with a pending tombstone must not be confirmed as good.
 type StalledSweeps = BTreeMap<TargetId, BackgroundTask<Result<RoundStats, CollectError>>>;
 
-/// What a round depends on: while it is the same, another round would find what the last one found.
+/// The inputs of a round. While they are unchanged, another round would find nothing new.
 #[derive(Clone, PartialEq, Eq, Debug)]
 struct RoundInputs {
     mark: StateMark,
@@ -132,7 +132,7 @@ impl Worker {
         }
     }
 
-    /// Looks at everything, unless nothing has changed since; what it was like before the look.
+    /// Sweeps all targets, unless nothing has changed since the last round. Returns the inputs from before the sweep.
     async fn round_if_due(
         self: &Arc<Self>,
         targets: &DueTargets,
@@ -146,7 +146,7 @@ impl Worker {
         }
         let mut round = RoundStats::default();
         let mut failed = None;
-        // One after the other. A target that fails, or whose disk hangs, keeps no other from being looked at.
+        // Sweep targets one at a time. A failed or hung target does not block the others.
         for (id, target) in targets.iter().filter(|(_, target)| target.is_in_service()) {
             let stall_signal = Arc::<Notify>::default();
             let mut sweep =
@@ -193,7 +193,7 @@ impl Worker {
             }
             applied.insert(group, response.applied);
         }
-        // Others are not looked at.
+        // Only targets in service are swept.
         let in_service = targets.iter().filter(|(_, target)| target.is_in_service());
         let shards = in_service.map(|(id, target)| (*id, target.status().shards)).collect();
         let mark = self.bootstrap_mark().await?;

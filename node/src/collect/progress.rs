@@ -1,9 +1,9 @@
-//! What garbage collection has done and what it knows of: for heartbeats, and so for `status`.
+//! Garbage collection counters, reported in heartbeats and shown by `status`.
 
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use tenfour_metadata_client::api::cluster::GcProgress;
 
-/// What one look at all copies of all targets came to.
+/// The result of one round over all targets.
 #[derive(Clone, Copy, Default, Debug)]
 pub(super) struct RoundStats {
     pub(super) copies_open: u64,
@@ -35,7 +35,7 @@ impl Counters {
         self.bytes_tombstoned.fetch_add(bytes, Ordering::Relaxed);
     }
 
-    /// Nothing has changed since the last round: another one would find what that did.
+    /// Counts a round that was skipped because nothing had changed.
     pub(super) fn record_skipped_round(&self) {
         self.rounds.fetch_add(1, Ordering::Release);
     }

@@ -1,6 +1,6 @@
-//! One look at all copies of a target, and the burial of those that are garbage.
+//! Sweeps all copies on a target, and tombstones the garbage.
 //!
-//! Invariant: between the last question to metadata and the durable tombstones nobody on this node calls a copy of the target good.
+//! Invariant: between the final metadata query and the durable tombstones, this node confirms no copy on the target as good.
 
 use super::classify::MapSource;
 use super::misplaced::TargetSlots;
@@ -15,15 +15,15 @@ use tenfour_types::Scaled;
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
-/// Copies that are looked at together: the more, the less it costs metadata to say which of them are at home.
+/// Copies per page. Larger pages make it cheaper for the metadata service to identify those at their home.
 const PAGE_COPIES: usize = 4096;
-/// Copies that are buried together.
+/// Copies per tombstone batch.
 const TOMBSTONE_BATCH: usize = 512;
 
 pub(super) struct Sweep<'a> {
     pub(super) worker: &'a Worker,
     pub(super) target: &'a Arc<Target<Buffer>>,
-    /// Told when the disk does not answer.
+    /// Notified when the disk does not respond.
     pub(super) stall_signal: &'a Notify,
 }
 
@@ -46,7 +46,7 @@ impl Sweep<'_> {
             round.copies_unknown += classified.unknown;
             candidates.extend(classified.garbage);
             after = page.next;
-            // Together: a tombstone of one copy takes as much room as one of seventy.
+            // Batch them: a tombstone for one copy takes as much space as one for seventy.
             while candidates.len() >= TOMBSTONE_BATCH || (after.is_none() && !candidates.is_empty()) {
                 let rest = candidates.split_off(candidates.len().min(TOMBSTONE_BATCH));
                 self.tombstone_garbage(&std::mem::replace(&mut candidates, rest), &mut incarnation).await?;
@@ -61,7 +61,7 @@ impl Sweep<'_> {
         Ok(round)
     }
 
-    /// What the disk says, however long that takes: what it was told may yet be done.
+    /// Waits for a disk operation however long it takes, since it may still take effect. Signals a stall after the timeout.
     pub(super) async fn await_disk<T>(&self, operation: impl Future<Output = T>) -> T {
         let mut operation = pin!(operation);
         match timeout(RESPONSE_TIMEOUT.scaled(), operation.as_mut()).await {
@@ -73,7 +73,7 @@ impl Sweep<'_> {
         }
     }
 
-    /// Asks again, and buries what is garbage still.
+    /// Rechecks the candidates under the lock, and tombstones those that are still garbage.
     async fn tombstone_garbage(
         &self,
         candidates: &[StoredCopy],
@@ -81,7 +81,7 @@ impl Sweep<'_> {
     ) -> Result<(), CollectError> {
         let tombstone_guard = self.await_disk(self.target.lock_for_tombstoning()).await;
         let classified = self.worker.classify(self.target.id(), candidates, MapSource::Latest).await?;
-        // Only now: whoever answered before that was in the state that is known, or in an earlier life of it.
+        // Check after the queries, which proves that their responses came from the known metadata state.
         self.check(&classified.applied, incarnation).await?;
         let keys: Vec<ShardKey> = classified.garbage.iter().map(|copy| copy.key).collect();
         self.await_disk(self.target.delete_async(keys)).await?;

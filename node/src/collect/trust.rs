@@ -1,11 +1,8 @@
-//! Whether metadata is to be believed when it says that nobody needs a shard.
+//! Decides whether to trust the metadata service when it says that a shard is not needed.
 //!
-//! A service that lost everything and started over knows no stripe, and would call every copy garbage; so would one that was set back to
-//! an earlier state call all that came later. So a target remembers the mark of the state that it first met
-//! ([`StateMark`]), and how far its groups were. It collects nothing when the mark is another one, or a group has fallen back, until
-//! an operator says that the new state holds for all shards (which gives it a new mark, so that the word counts once).
+//! A service that lost everything and started over knows no stripes, and would call every copy garbage; one that was rolled back would do so for everything written later. So each target remembers the mark of the state that it first saw ([`StateMark`]), and each group's applied index. It collects nothing if the mark differs or a group has regressed, until an operator confirms that the new state covers all shards. That assigns a new mark, so the confirmation applies only once.
 //!
-//! Invariant: a state that was not believed once is not believed later only because it has grown.
+//! Invariant: a state that was once distrusted does not become trusted merely by advancing.
 
 use super::sweep::Sweep;
 use super::{CollectError, Worker};
@@ -18,13 +15,12 @@ use tenfour_metadata_client::api::{ClusterCommand, ClusterQuery, ClusterResponse
 use tenfour_metadata_client::{Metadata, MetadataError};
 use tenfour_types::{Epoch, MetaGroupId, TargetId};
 
-/// A target that served the cluster before, and that metadata has never heard of, since it started over. One that came after the backup that
-/// metadata was restored from is none, nor is any once an operator has said that this state holds for all shards.
+/// Returns a target that served the cluster before, but that the metadata does not know because it started over. Returns `None` if the metadata was restored from a backup, which may predate the target, or if an operator has confirmed this state.
 pub(crate) async fn unknown_to_metadata(
     targets: &Targets,
     metadata: &Metadata,
 ) -> Result<Option<TargetId>, MetadataError> {
-    // Not the one that the handle keeps: when that is the lost service's, it may be newer than any of the new one.
+    // Bypass the cached map: if it came from the lost service, its epoch may be higher than any of the new one's.
     let map = match metadata.cluster_query(ClusterQuery::Map { known: Epoch(0) }).await? {
         ClusterResponse::Map(Some(map)) => map,
         _ => Arc::default(),
@@ -35,7 +31,7 @@ pub(crate) async fn unknown_to_metadata(
     }
     let was_restored = match metadata.cluster_query(ClusterQuery::BackupsBefore).await {
         Ok(response) => response != ClusterResponse::BackupsBefore(None),
-        // While the cluster is being upgraded nobody can say.
+        // The query is unavailable during an upgrade.
         Err(MetadataError::Level { .. }) => true,
         Err(error) => return Err(error),
     };
@@ -61,7 +57,7 @@ pub(crate) async fn unknown_to_metadata(
 }
 
 impl Worker {
-    /// The mark of the state that metadata is in; it gets one when it has none.
+    /// Returns the metadata's state mark, assigning one if it has none.
     pub(super) async fn bootstrap_mark(&self) -> Result<StateMark, CollectError> {
         match self.metadata.cluster_query(ClusterQuery::StateMark).await? {
             ClusterResponse::StateMark(Some(bootstrap_mark)) => return Ok(bootstrap_mark),
@@ -81,13 +77,13 @@ impl Worker {
 }
 
 impl Sweep<'_> {
-    /// What the target knows of metadata, when it is the same; a target that never met any takes this one for its own.
+    /// Returns the target's metadata incarnation if it matches the current one. A target that has none adopts the current one.
     pub(super) async fn trusted_incarnation(&self) -> Result<Option<MetadataIncarnation>, CollectError> {
         let bootstrap_mark = self.worker.bootstrap_mark().await?;
         match self.await_disk(self.target.run_blocking(Target::metadata_incarnation)).await? {
             Ok(Some(known)) if known.mark == bootstrap_mark.mark => return Ok(Some(known)),
             Ok(None) => {}
-            // The complement stands for a state that fell back.
+            // The bitwise complement marks a state that regressed.
             Ok(Some(MetadataIncarnation { mark, .. })) if mark == !bootstrap_mark.mark => {
                 return Ok(self.block_collection(&bootstrap_mark));
             }
@@ -110,7 +106,7 @@ impl Sweep<'_> {
         None
     }
 
-    /// Checks that those who answered were in the state that is known, and not in an earlier one than before.
+    /// Checks that the responses came from the known metadata state, and that no group has regressed.
     pub(super) async fn check(
         &self,
         applied: &BTreeMap<MetaGroupId, u64>,

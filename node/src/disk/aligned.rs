@@ -1,5 +1,4 @@
-//! A heap buffer whose address is a multiple of a block: for the node's own small reads and for zeroes. Shard bytes never live
-//! here, they stay in registered memory.
+//! A block-aligned heap buffer, for the node's own small reads and for zero fill. Shard data stays in registered memory instead.
 
 use super::BLOCK_BYTES;
 use std::alloc::{Layout, alloc_zeroed, dealloc, handle_alloc_error};
@@ -31,7 +30,7 @@ impl AlignedBuffer {
 impl Deref for AlignedBuffer {
     type Target = [u8];
     fn deref(&self) -> &[u8] {
-        // SAFETY: `start` is this buffer's own allocation of that size, initialised with zeroes, and borrowed with `self`.
+        // SAFETY: `start` is this buffer's own zero-initialised allocation of that size, borrowed along with `self`.
         unsafe { std::slice::from_raw_parts(self.start.as_ptr(), self.layout.size()) }
     }
 }
@@ -45,12 +44,12 @@ impl DerefMut for AlignedBuffer {
 
 impl Drop for AlignedBuffer {
     fn drop(&mut self) {
-        // SAFETY: allocated in `zeroed` with this very layout, and dropped once.
+        // SAFETY: allocated in `zeroed` with this layout, and freed only once.
         unsafe { dealloc(self.start.as_ptr(), self.layout) };
     }
 }
 
-// SAFETY: the allocation belongs to this value alone; it has no thread of its own and no interior mutability.
+// SAFETY: this value owns the allocation exclusively, with no thread affinity and no interior mutability.
 unsafe impl Send for AlignedBuffer {}
 // SAFETY: as above: shared access only reads.
 unsafe impl Sync for AlignedBuffer {}

@@ -1,8 +1,6 @@
-//! A disk in memory that does what disks do on their worst days: for tests and for fault injection.
+//! An in-memory disk with fault injection, for tests.
 //!
-//! It keeps what was flushed and what was only written apart. [`FaultyDisk::after_power_cut`] gives the disk as it would be found
-//! after a power cut: flushed bytes and names are there; each block that was only written is there or not, as the seed says.
-//! A failed flush loses what it should have flushed, and the next one succeeds: what Linux does.
+//! It tracks flushed and unflushed data separately. [`FaultyDisk::after_power_cut`] returns the disk as a power cut would leave it: flushed data and names survive, and the seed decides for each unflushed block. As on Linux, a failed flush loses the data that it should have flushed, and the next flush succeeds.
 
 use super::{BLOCK_BYTES, Disk, Engine, FileIdentity, IoMode, Read};
 use parking_lot::Mutex;
@@ -12,47 +10,47 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// A flush that is delayed notices so soon that it is no more.
+/// Interval at which a delayed flush checks whether its delay was lowered.
 const FAULT_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// A disk in memory. Clones are the same disk.
+/// An in-memory disk. Clones share its state.
 #[derive(Clone)]
 pub struct FaultyDisk {
     state: Arc<Mutex<State>>,
     index_dir: PathBuf,
 }
 
-/// An open file of a [`FaultyDisk`]; it lives on after its name is removed.
+/// An open file of a [`FaultyDisk`]; it stays usable after being unlinked.
 pub struct FaultyFile(u64);
 
-/// What goes wrong from now on.
+/// The faults to inject.
 #[derive(Clone, Copy, Default, Debug)]
 pub struct Faults {
-    /// After so many more flushes, one fails and loses what it should have flushed.
+    /// After this many more flushes, one fails and loses its data.
     pub fail_flush_after: Option<u32>,
-    /// After so many more writes, every write fails with `EIO`.
+    /// After this many more writes, every write fails with `EIO`.
     pub fail_writes_after: Option<u32>,
-    /// After so many more writes, one is half done and then fails with `EIO`.
+    /// After this many more writes, one is half written and then fails with `EIO`.
     pub tear_write_after: Option<u32>,
-    /// After so many more writes, one is acknowledged and never done: what a flush then calls durable is stale.
+    /// After this many more writes, one is acknowledged but dropped, so that stale data survives the next flush.
     pub lose_write_after: Option<u32>,
     /// Every read fails with `EIO`.
     pub fail_reads: bool,
-    /// As does every read that touches this offset, in whatever file.
+    /// Reads that touch this offset, in any file, fail with `EIO`.
     pub unreadable_at: Option<u64>,
-    /// Of the first so many segments, so many more reads fail with `EIO`.
+    /// `(segments, count)`: the next `count` reads from the first `segments` segments fail with `EIO`.
     pub fail_segment_reads: (u32, u32),
     /// The next call of this kind panics, as a bug would.
     pub panic_at: Option<DiskOp>,
-    /// Each flush takes so long, or until this is less.
+    /// Duration of each flush. Lowering it also shortens flushes in progress.
     pub flush_delay: Duration,
-    /// Each batch of reads takes so long.
+    /// Duration of each batch of reads.
     pub read_delay: Duration,
-    /// Bytes that files may take together, beyond which writes fail with `ENOSPC`.
+    /// Total file size beyond which writes fail with `ENOSPC`.
     pub space_bytes: Option<u64>,
 }
 
-/// Where a [`FaultyDisk`] can be told to panic.
+/// The operations in which a [`FaultyDisk`] can inject a panic.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum DiskOp {
     /// [`Disk::create`].
@@ -90,31 +88,30 @@ impl FaultyDisk {
         Self { state: Arc::default(), index_dir: index_dir.to_owned() }
     }
 
-    /// What goes wrong from now on.
+    /// Replaces the injected faults.
     pub fn set_faults(&self, faults: Faults) {
         self.state.lock().faults = faults;
     }
 
-    /// Writes and flushes so far.
+    /// Returns the numbers of writes and flushes so far.
     pub fn counts(&self) -> (u64, u64) {
         let state = self.state.lock();
         (state.writes, state.flushes)
     }
 
-    /// Ranges that were read so far.
+    /// Returns the number of ranges read so far.
     pub fn reads(&self) -> u64 {
         self.state.lock().reads
     }
 
-    /// Another disk: this one as found after a power cut. Each unflushed block survives when its bit of
-    /// the seed's sequence says so; with seed 0 none does.
+    /// Returns a copy of this disk as a power cut would leave it. `seed` decides which unflushed blocks survive; with seed 0, none does.
     pub fn after_power_cut(&self, seed: u64, index_dir: &Path) -> Self {
         let state = self.state.lock();
         let mut rng_state = seed;
         let mut files = state.files.clone();
         for file in files.values_mut() {
             for offset in std::mem::take(&mut file.dirty) {
-                // splitmix64, so that a test is replayed from its seed.
+                // splitmix64, so that a seed reproduces a test.
                 rng_state = rng_state.wrapping_add(0x9e37_79b9_7f4a_7c15);
                 let mixed = (rng_state ^ (rng_state >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
                 if (mixed ^ (mixed >> 31)) & 1 == 1 && seed != 0 {
@@ -129,7 +126,7 @@ impl FaultyDisk {
         Self { state: Arc::new(Mutex::new(found)), index_dir: index_dir.to_owned() }
     }
 
-    /// Another disk: this one as found after its process died: everything written is there, and what was not flushed still is not.
+    /// Returns a copy of this disk as a process crash would leave it: all writes are visible, and unflushed ones are still not durable.
     pub fn after_process_death(&self, index_dir: &Path) -> Self {
         let state = self.state.lock();
         let found = State {
@@ -142,14 +139,14 @@ impl FaultyDisk {
         Self { state: Arc::new(Mutex::new(found)), index_dir: index_dir.to_owned() }
     }
 
-    /// Takes the folder away, as `rm -r` or a lost mount would; open files stay open.
+    /// Removes the directory, like `rm -r` or a lost mount; open files stay open.
     pub fn remove_dir(&self) {
         let mut state = self.state.lock();
         state.removed = true;
         state.names.clear();
     }
 
-    /// Changes bytes under the target's feet: calls `change` with the contents of the file.
+    /// Corrupts a file without the target's knowledge, by applying `change` to its contents.
     pub fn damage(&self, name: &str, change: impl FnOnce(&mut Vec<u8>)) {
         let mut state = self.state.lock();
         let inode = state.names.get(name).copied();
@@ -160,7 +157,6 @@ impl FaultyDisk {
         }
     }
 
-    /// The names of the files.
     pub fn names(&self) -> Vec<String> {
         self.state.lock().names.keys().cloned().collect()
     }
@@ -203,7 +199,7 @@ impl State {
     }
 }
 
-/// Counts down to a single event.
+/// Decrements the counter. Returns true once, when it has run out.
 fn count_down(counter: &mut Option<u32>) -> bool {
     match counter {
         Some(0) => {

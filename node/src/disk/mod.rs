@@ -1,12 +1,8 @@
-//! The disk under a target: a folder of files, written in whole blocks, flushed when told.
+//! The disk abstraction under a target: a directory of files, written in whole blocks and flushed explicitly.
 //!
-//! A [`Disk`] knows nothing of shards or segments, retries nothing, and hides no error. "Written" and "flushed" are different
-//! words here: what [`Engine::write`] wrote is durable only when a later [`Engine::flush`] of that file returned, and a new
-//! file's name only when [`Disk::flush_dir`] did. [`RealDisk`] is the real one; [`FaultyDisk`] keeps everything in memory and
-//! loses, tears, delays and refuses on demand.
+//! A [`Disk`] knows nothing of shards or segments, never retries, and hides no errors. Data from [`Engine::write`] is durable only after a later [`Engine::flush`] of that file has returned, and a new file's name only after [`Disk::flush_dir`]. [`RealDisk`] uses a file system; [`FaultyDisk`] is in memory, and loses, tears, delays and fails operations on demand.
 
-// Unsafe: io_uring is handed addresses, which it uses until the completion is seen (`ring`), and a block-aligned buffer is
-// allocated by hand (`aligned`). Each block says why it holds.
+// Unsafe: io_uring uses raw addresses until their completion is reaped (`ring`), and block-aligned buffers are allocated manually (`aligned`). Each unsafe block gives its justification.
 #![allow(unsafe_code)]
 
 mod aligned;
@@ -24,53 +20,52 @@ use std::path::{Path, PathBuf};
 /// Offsets, lengths and addresses of every transfer are multiples of this.
 pub const BLOCK_BYTES: usize = tenfour_types::limits::RECORD_ALIGN_BYTES;
 
-/// A folder of files on one disk.
+/// A directory of files on one disk.
 pub trait Disk: Send + Sync + 'static {
     /// An open file.
     type File: Send + Sync + 'static;
-    /// What one thread does its transfers with.
+    /// The per-thread I/O engine.
     type Engine: Engine<File = Self::File>;
 
-    /// Creates a file that must not exist, empty. Its name is durable after [`Disk::flush_dir`].
+    /// Creates an empty file; fails if it exists. Its name is durable after [`Disk::flush_dir`].
     fn create(&self, name: &str) -> io::Result<Self::File>;
     /// Opens a file for reading and writing.
     fn open(&self, name: &str) -> io::Result<Self::File>;
-    /// Length of a file, bytes.
+    /// Returns a file's length in bytes.
     fn length(&self, file: &Self::File) -> io::Result<u64>;
     /// Keeps other processes from opening the target that this file belongs to, until it is closed.
     fn lock(&self, file: &Self::File) -> io::Result<()>;
-    /// The names in the folder, of files and of folders.
+    /// Returns the names of the directory's files and subdirectories.
     fn list(&self) -> io::Result<Vec<String>>;
     /// Removes a file.
     fn remove(&self, name: &str) -> io::Result<()>;
     /// Renames a file.
     fn rename(&self, from: &str, to: &str) -> io::Result<()>;
-    /// Makes names that were created, renamed and removed durable (`fsync` of the folder).
+    /// Makes creations, renames and removals durable (`fsync` of the directory).
     fn flush_dir(&self) -> io::Result<()>;
-    /// Which file the name leads to *now*; an error when there is none.
+    /// Returns the identity of the file that `name` *currently* refers to; fails if there is none.
     fn identity(&self, name: &str) -> io::Result<FileIdentity>;
     /// Bytes that can still be allocated.
     fn free_bytes(&self) -> io::Result<u64>;
-    /// Where the index, which is no part of what is promised, may keep its own files.
+    /// Returns the directory for the index's files, which have no durability guarantee.
     fn index_dir(&self) -> PathBuf;
-    /// Where it is, for messages.
+    /// Returns the disk's directory, for messages.
     fn dir(&self) -> PathBuf {
         self.index_dir().parent().map(Path::to_owned).unwrap_or_default()
     }
     /// An engine for the calling thread.
     fn engine(&self) -> io::Result<Self::Engine>;
-    /// How transfers are done, for the log and for `status`.
+    /// Returns the I/O mode, for the log and for `status`.
     fn kind(&self) -> IoMode;
 }
 
-/// Transfers of one thread.
+/// Performs one thread's I/O.
 pub trait Engine: Send {
     /// An open file of the engine's disk.
     type File;
-    /// Writes `parts` one after the other from `offset` on; wholly, or an error and nothing known about what is there.
-    /// All are multiples of [`BLOCK_BYTES`], lengths, offset and addresses.
+    /// Writes `parts` contiguously at `offset`. After an error, the range's contents are undefined. Lengths, offset and addresses must be multiples of [`BLOCK_BYTES`].
     fn write(&mut self, file: &Self::File, offset: u64, parts: &[&[u8]]) -> io::Result<()>;
-    /// Reads each range wholly, or says why not; a short file is `UnexpectedEof`.
+    /// Reads each range completely, or sets its error; a short file gives `UnexpectedEof`.
     fn read(&mut self, reads: &mut [Read<'_, Self::File>]);
     /// Makes what was written to the file durable (`fdatasync`).
     fn flush(&mut self, file: &Self::File) -> io::Result<()>;
@@ -78,37 +73,34 @@ pub trait Engine: Send {
 
 /// One range to be read.
 pub struct Read<'a, File> {
-    /// The file.
     pub file: &'a File,
-    /// Where the range begins.
     pub offset: u64,
-    /// Where it goes; its length is the range's.
+    /// The destination; its length is the length of the read.
     pub into: &'a mut [u8],
-    /// What came of it.
+    /// Set by the engine.
     pub result: io::Result<()>,
 }
 
-/// Which file a name leads to.
+/// Identifies a file independently of its name.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct FileIdentity {
     /// The file system's device.
     pub device: u64,
-    /// The inode.
     pub inode: u64,
-    /// Names that lead to it.
+    /// Number of hard links.
     pub links: u64,
 }
 
-/// How a disk does its transfers.
+/// A disk's I/O mode.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct IoMode {
-    /// Past the page cache (`O_DIRECT`).
+    /// Bypasses the page cache (`O_DIRECT`).
     pub direct: bool,
-    /// Reads side by side, by `io_uring`.
+    /// Reads concurrently with `io_uring`.
     pub ring: bool,
 }
 
-/// Zeroes that may be written again and again, one part for each of their length.
+/// Zeroes the range from `from` to `to` in one vectored write that repeats `zeroes`.
 pub(crate) fn write_zeroes<E: Engine>(
     engine: &mut E,
     file: &E::File,

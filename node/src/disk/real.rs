@@ -1,7 +1,6 @@
-//! The real disk: files of one folder, `O_DIRECT` where the file system takes it, reads by `io_uring` where the kernel has it.
+//! The real disk: files in one directory, with `O_DIRECT` if the file system supports it, and `io_uring` reads if the kernel does.
 //!
-//! Both are found out when the folder is opened, and never change while it is open. Invariant: no error is swallowed, and no
-//! flush is repeated after it failed (the kernel forgets what it could not write, so a second flush would lie).
+//! Both are probed when the directory is opened, and stay fixed while it is open. Invariant: no error is swallowed, and a failed flush is never retried (the kernel drops the pages that it could not write, so a second flush would falsely succeed).
 
 use super::ring::Ring;
 use super::{BLOCK_BYTES, Disk, Engine, FileIdentity, IoMode, Read};
@@ -11,12 +10,12 @@ use std::io::{self, ErrorKind, IoSlice};
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
-/// Most parts of one vectored write (`IOV_MAX` is 1024).
+/// Maximum number of parts per vectored write (`IOV_MAX` is 1024).
 const PARTS_PER_CALL_MAX: usize = 512;
 const INDEX_DIR: &str = "index";
 const PROBE: &str = ".probe";
 
-/// A folder on a real file system.
+/// A directory on a real file system.
 pub struct RealDisk {
     dir: PathBuf,
     kind: IoMode,
@@ -25,20 +24,20 @@ pub struct RealDisk {
 /// An open file of a [`RealDisk`].
 pub struct RealFile(File);
 
-/// What one thread transfers with.
+/// One thread's I/O engine.
 pub struct RealEngine {
     ring: Option<Ring>,
     direct: bool,
 }
 
 impl RealDisk {
-    /// Opens the folder and finds out how it can be written.
+    /// Opens the directory, and probes its I/O mode.
     pub fn open(dir: &Path) -> io::Result<Self> {
         let kind = IoMode { direct: probe_direct_io(dir)?, ring: Ring::new().is_some() };
         Ok(Self { dir: dir.to_owned(), kind })
     }
 
-    /// The same folder by plain calls, whatever the kernel and the file system could do.
+    /// Opens the directory without `O_DIRECT` or `io_uring`, even if they are supported.
     pub fn open_plain(dir: &Path) -> io::Result<Self> {
         dir.read_dir().map_err(|error| with_path(dir, error))?;
         Ok(Self { dir: dir.to_owned(), kind: IoMode { direct: false, ring: false } })
@@ -141,7 +140,7 @@ impl Engine for RealEngine {
     }
 }
 
-/// Writes all parts, whatever the kernel takes at once.
+/// Writes all parts, continuing after short writes.
 fn write_all_at(file: &File, mut offset: u64, mut parts: &[&[u8]]) -> io::Result<()> {
     let mut skip = 0;
     while let Some(first) = parts.first() {
@@ -174,7 +173,7 @@ fn open_at(path: &Path, flags: OFlags) -> io::Result<File> {
     opened.map(File::from).map_err(|error| with_path(path, error.into()))
 }
 
-/// Says of which file somebody has to change the owner or the mode.
+/// Adds the path to permission errors, so that the operator knows which file to fix.
 fn with_path(path: &Path, error: io::Error) -> io::Error {
     match error.kind() {
         ErrorKind::PermissionDenied => {
@@ -184,7 +183,7 @@ fn with_path(path: &Path, error: io::Error) -> io::Error {
     }
 }
 
-/// Whether files of the folder can be opened with `O_DIRECT` and written by whole blocks.
+/// Returns whether the directory supports block writes with `O_DIRECT`.
 fn probe_direct_io(dir: &Path) -> io::Result<bool> {
     let path = dir.join(PROBE);
     let result = open_at(&path, OFlags::CREATE | OFlags::DIRECT)
@@ -196,7 +195,7 @@ fn probe_direct_io(dir: &Path) -> io::Result<bool> {
     is_direct(result)
 }
 
-/// What it means how that went. A disk without room for a single block does not say: it is served by plain calls until it is opened again.
+/// Interprets the probe's result. On a full disk it is inconclusive, so buffered I/O is used until the disk is reopened.
 fn is_direct(result: io::Result<()>) -> io::Result<bool> {
     match result {
         Ok(()) => Ok(true),

@@ -1,8 +1,6 @@
-//! One thread's `io_uring`: a batch of reads side by side, waited for as a whole.
+//! A per-thread `io_uring` that runs a batch of reads concurrently, and waits for all of them.
 //!
-//! Not an event loop, and not for writes: a group commit is one contiguous range, which a single vectored write hands to the
-//! device just as wide, for half the CPU (the kernel gives large direct writes of a ring to worker threads). Invariant: `read` does
-//! not return, and none of the memory it was lent is free, before every transfer that was submitted has completed.
+//! It is not an event loop, and is not used for writes: a group commit is one contiguous range, which a single vectored write submits with the same parallelism for half the CPU (the kernel hands large direct writes on a ring to worker threads). Invariant: `read` does not return, or release its buffers, until every submitted transfer has completed.
 
 use io_uring::{IoUring, Probe, opcode, types};
 use std::fs::File;
@@ -10,7 +8,7 @@ use std::io::{self, ErrorKind};
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::FileExt;
 
-/// Transfers in flight at once.
+/// Maximum number of transfers in flight.
 const DEPTH: u32 = 64;
 
 pub(super) struct Ring(IoUring);
@@ -24,8 +22,7 @@ pub(super) struct Range<'a> {
 }
 
 impl Ring {
-    /// A ring, when the kernel has them, lets us, and knows how to read by them. Rings came with Linux 5.1, `IORING_OP_READ` with 5.6
-    /// (io_uring_enter(2)), as did the question for it: before, each read is answered with `EINVAL`, which would be taken for a damaged disk.
+    /// Returns a ring if the kernel permits one and supports reads on it. Rings appeared in Linux 5.1, but `IORING_OP_READ` and probing only in 5.6 (io_uring_enter(2)); before that every read fails with `EINVAL`, which would be mistaken for a damaged disk.
     pub(super) fn new() -> Option<Self> {
         let (ring, mut probe) = (IoUring::new(DEPTH).ok()?, Probe::new());
         ring.submitter().register_probe(&mut probe).ok()?;
@@ -57,10 +54,10 @@ impl Ring {
         }
     }
 
-    /// Submits all entries and waits for all; `results[i]` is what entry *i* returned.
+    /// Submits all entries and waits for them; `results[i]` is the result of entry *i*.
     ///
     /// # Safety
-    /// What the entries point to stays valid, and what they write to is touched by nobody, until this returns.
+    /// Until this returns, the memory that the entries point to must stay valid, and nothing else may access the memory that they write.
     unsafe fn run(
         &mut self,
         mut entries: impl Iterator<Item = io_uring::squeue::Entry>,
@@ -71,7 +68,7 @@ impl Ring {
         while done < total {
             while submitted < total && submitted - done < DEPTH as usize {
                 let Some(entry) = entries.next() else { break };
-                // SAFETY: the caller vouches for what the entry points to; there is room, since at most `DEPTH` are in flight.
+                // SAFETY: the caller guarantees that the entry's memory is valid. The queue has space, since at most `DEPTH` entries are in flight.
                 if unsafe { self.0.submission().push(&entry.user_data(submitted as u64)) }.is_err() {
                     abort_process("the submission queue is full");
                 }
@@ -97,7 +94,7 @@ fn can_read(probe: &Probe) -> bool {
     probe.is_supported(opcode::Read::CODE)
 }
 
-/// The kernel may still use memory that we could not go on to keep: ending the process is the only safe way out.
+/// Aborts, the only safe option while the kernel may still write to borrowed memory.
 fn abort_process(reason: &str) -> ! {
     tracing::error!(why = reason, "io_uring failed with transfers in flight");
     std::process::abort()
@@ -114,7 +111,7 @@ mod tests {
     #[test]
     fn ring_is_disabled_without_read_opcode() {
         assert!(!can_read(&Probe::new()), "an empty probe supports no operation");
-        // Where there are rings at all: a sandbox may refuse them.
+        // A sandbox may forbid rings entirely.
         if let Ok(ring) = IoUring::new(1) {
             let mut probe = Probe::new();
             let is_probed = ring.submitter().register_probe(&mut probe).is_ok();

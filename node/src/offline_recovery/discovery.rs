@@ -54,7 +54,7 @@ fn address_of(id: NodeId, advertised: &[String]) -> NodeAddress {
     NodeAddress::new(format!("node {}", id.0), parsed.map(|advertised| advertised.endpoint))
 }
 
-/// The id of the node that responds at `place`, and its topology if it has one.
+/// Returns the id of the node that responds at `address`, and its topology if it has one.
 async fn query(
     domain: &Domain,
     cluster: ClusterId,

@@ -1,7 +1,6 @@
-//! Targets that are read through their nodes: those wait for metadata meanwhile, or go on without it.
+//! Reads targets through their nodes, which may be waiting for metadata or running without it.
 //!
-//! What passes is waited for: a disk that is busy or still being opened, a connection that broke. A node that stays away is given up once, and its
-//! disks hold nothing from then on.
+//! Transient failures are retried: a disk that is busy or still opening, or a broken connection. A node that stays unreachable is abandoned, and its disks then appear empty.
 
 use super::{RecoveryDisks, RecoverySource, TargetError};
 use crate::peer::{FetchError, Peer, PeerError, RESPONSE_TIMEOUT};
@@ -25,14 +24,14 @@ use tokio::time::sleep;
 
 /// Registered memory: one shard is read at a time.
 const POOL_BYTES: usize = 4 * SHARD_BYTES_MAX;
-/// What passes is tried so often, with this pause in between.
+/// Maximum number of attempts after transient errors.
 const ATTEMPTS_MAX: u32 = 20;
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
-/// A node, and where it may answer.
+/// A node's name and endpoints.
 #[derive(Clone, Debug)]
 pub struct NodeAddress {
-    /// What operators call it.
+    /// The name to show to operators.
     pub name: String,
     /// Tried in this order.
     pub endpoints: Vec<Endpoint>,
@@ -50,8 +49,7 @@ impl NodeAddress {
 }
 
 impl RecoveryDisks {
-    /// Finds the targets of these nodes, and says of which there is no answer, and why. What is read from them later on blocks, and needs the runtime
-    /// that this is called on.
+    /// Finds the targets of these nodes; also returns the nodes and disks that failed, with the reasons. Later reads block, and need the runtime on which this was called.
     pub async fn from_nodes(
         cluster: ClusterId,
         key: ClusterKey,
@@ -64,7 +62,7 @@ impl RecoveryDisks {
         for (address, found) in addresses.iter().zip(found) {
             match found {
                 Ok((open, closed)) => {
-                    // One that was named twice counts once.
+                    // Deduplicate nodes that were listed twice.
                     let new = open.into_iter().filter(|target| known.insert(target.id()));
                     targets.extend(new.map(|target| Box::new(target) as Box<dyn RecoverySource>));
                     failed.extend(closed.into_iter().map(|reason| (address.name.clone(), reason)));
@@ -85,7 +83,7 @@ pub(super) fn domain_for(key: &ClusterKey, addresses: &[NodeAddress]) -> Result<
             providers.push(provider);
         }
     }
-    // Whoever can be reached over TCP need not be by a device.
+    // RDMA is optional, since the nodes may be reachable over TCP.
     let optional: Vec<_> =
         providers.iter().copied().filter(|provider| *provider == Provider::Verbs).collect();
     let config = DomainConfig::with_providers(providers, "restore", key.clone(), POOL_BYTES);
@@ -105,7 +103,7 @@ enum NodeError {
     Fetch(#[from] FetchError),
 }
 
-/// The targets of a node, and why others cannot be read.
+/// Returns a node's readable targets, and the errors of the others.
 async fn targets_of(
     domain: &Domain,
     cluster: ClusterId,
@@ -155,7 +153,7 @@ async fn targets_of(
     Err(reason)
 }
 
-/// A node, connected to again when that breaks.
+/// A node connection that reconnects when it breaks.
 struct RemoteNode {
     id: NodeId,
     name: String,
@@ -179,7 +177,7 @@ impl RemoteNode {
         new.ok_or(FetchError::ConnectionLost)
     }
 
-    /// The answer to a question, asked again while the reason for none may pass.
+    /// Runs a request, retrying transient errors.
     async fn with_retries<T>(
         &self,
         request: impl AsyncFn(&Peer) -> Result<T, FetchError>,
@@ -267,7 +265,7 @@ impl RecoverySource for RemoteTarget {
     }
     fn copies(&self, after: Option<ShardKey>, limit: usize) -> Result<Page, TargetError> {
         match self.node.runtime.block_on(self.page(after, limit)) {
-            // The log has said so.
+            // Already logged by `with_retries`.
             Err(FetchError::ConnectionLost) => Ok(Page::default()),
             page => page.map_err(TargetError::Remote),
         }

@@ -1,4 +1,4 @@
-//! What a map asks of this node: which shards of a stripe have to come to be on its targets.
+//! Determines from a cluster map which shards of a stripe belong on this node's targets.
 
 use super::postponed::FailedShards;
 use crate::stripe_table::{Fallback, RowScan};
@@ -8,21 +8,21 @@ use tenfour_metadata_client::api::index::StripeSelector;
 use tenfour_placement::{ClusterMap, NodeState, Slot};
 use tenfour_types::{GroupId, ShardIndex, StripeRow, TargetId};
 
-/// A shard that belongs on one of this node's targets and may not be there.
+/// A shard that belongs on one of this node's targets, and may be missing there.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct NeededShard {
     pub(super) index: ShardIndex,
-    /// Its home.
+    /// The shard's home.
     pub(super) target: TargetId,
-    /// Where an override says that it is.
+    /// The target that an override places it on.
     pub(super) override_target: Option<TargetId>,
 }
 
-/// By one map.
+/// This node's repair work under one map.
 pub(super) struct Assignment<'a> {
     map: &'a ClusterMap,
     local_targets: BTreeSet<TargetId>,
-    /// Slots that are not whole and whose target is here.
+    /// Slots that are moving to a local target.
     moving: BTreeMap<(GroupId, ShardIndex), TargetId>,
     skipped: Option<&'a FailedShards>,
 }
@@ -41,19 +41,19 @@ impl<'a> Assignment<'a> {
         Self { map, local_targets, moving, skipped: None }
     }
 
-    /// Without what is not tried now.
+    /// Excludes postponed shards and their slots.
     pub(super) fn skipping(mut self, skipped: &'a FailedShards) -> Self {
         self.moving.retain(|slot, _| !skipped.slots.contains(slot));
         self.skipped = Some(skipped);
         self
     }
 
-    /// The slots that repair has to say that they are whole.
+    /// Returns the slots that repair must report as complete.
     pub(super) fn moving(&self) -> &BTreeMap<(GroupId, ShardIndex), TargetId> {
         &self.moving
     }
 
-    /// Whether a newer map gives this node slots whose shards were lost, and which are not among these.
+    /// Returns whether `newer` assigns this node slots with lost shards that this assignment does not cover.
     pub(super) fn misses_losses_in(&self, newer: &ClusterMap) -> bool {
         let is_gone = |source: &TargetId| {
             let node = newer.node_of(*source).and_then(|node| newer.nodes.get(&node));
@@ -69,7 +69,7 @@ impl<'a> Assignment<'a> {
         newer.moving.keys().any(|slot| !is_known(slot) && is_lost(slot))
     }
 
-    /// What selects the rows that have [`Assignment::needed`] shards.
+    /// Returns selectors for the rows that have [`Assignment::needed`] shards.
     fn selectors(&self) -> Vec<StripeSelector> {
         let slots = (0..).map(GroupId).zip(&self.map.groups).flat_map(|(group, row)| {
             ShardIndex::all().zip(&row.slots).map(move |(index, slot)| (group, index, slot))
@@ -82,13 +82,13 @@ impl<'a> Assignment<'a> {
         slots.filter(|(_, _, slot)| self.local_targets.contains(&slot.target)).map(selector).collect()
     }
 
-    /// The rows that have [`Assignment::needed`] shards; others may come too.
+    /// Scans the rows that have [`Assignment::needed`] shards; the scan may include others.
     pub(super) fn rows(&self, metadata: &Metadata) -> RowScan {
         let fallback = if self.moving.is_empty() { Fallback::Overridden } else { Fallback::All };
         RowScan::new(metadata, self.selectors(), fallback)
     }
 
-    /// The shards of a stripe that are this node's business.
+    /// Returns the shards of a stripe that this node must check or repair.
     pub(super) fn needed(&self, row: &StripeRow) -> Vec<NeededShard> {
         let needed = |index| {
             let target = self.map.home(row, index).filter(|home| self.local_targets.contains(home))?;
@@ -102,7 +102,7 @@ impl<'a> Assignment<'a> {
         ShardIndex::all().filter_map(needed).collect()
     }
 
-    /// How urgent a stripe is: the lower, the fewer further losses it survives.
+    /// Returns a stripe's urgency: the lower the rank, the fewer further losses it survives.
     pub(super) fn rank(&self, row: &StripeRow) -> usize {
         self.map.redundancy(row).survives.map_or(0, |more| more + 1)
     }

@@ -1,39 +1,35 @@
-//! How many stripes are rebuilt at once: as many as disks and links have room for beside what clients ask for.
+//! Adapts the number of concurrent stripe repairs to the disk and link capacity that clients leave.
 //!
-//! What all the disks, links and cores on the way are doing is known to nobody here, but how long a stripe takes tells it. While most take not
-//! much longer than the quickest did, more are begun at once; when most take several times as long, fewer. A few always go on. Stripes that survive few
-//! further losses do not hold back, and where an operator has set a bandwidth, that is the pace.
+//! The load on the disks, links and CPUs involved is unknown here, so repair latency is the signal. Concurrency grows while most stripes take little longer than the fastest, and shrinks, down to a minimum, when most take several times as long. Stripes that survive few further losses are not throttled, and a bandwidth set by an operator disables the adaptation.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-/// Stripes at once when a round begins, and the most on a node with few disks.
+/// Lower bounds of the initial and the maximum concurrency, for nodes with few disks.
 const INITIAL_STRIPES: usize = 8;
 const MAX_STRIPES_FLOOR: usize = 32;
-/// The same for each disk.
+/// Initial and maximum concurrency per disk.
 const INITIAL_STRIPES_PER_DISK: usize = 4;
 const MAX_STRIPES_PER_DISK: usize = 24;
-/// Bytes of shards that are rebuilt at once for each disk. Ten times as many are read for them, so in a small cluster each disk has about eight
-/// large shards to read, as many as its thread takes at once. With more nothing is done sooner, but all nodes take memory that they had not used before,
-/// and that costs more than what is computed in it.
+/// Maximum bytes of shards being rebuilt per disk. Ten times as much is read for them, so in a small cluster each disk has about eight large shards queued, as many as its thread reads at once. More would not be faster, but would make all nodes touch fresh memory, which costs more than the computation.
 const BYTES_PER_DISK: usize = 8 << 20;
-/// A stripe took long when it took so many times as long as the quickest one, and a bit.
+/// A stripe is slow if it takes this many times as long as the fastest, plus `SLOW_MARGIN`.
 const SLOW_FACTOR: u32 = 4;
 const SLOW_MARGIN: Duration = Duration::from_millis(20);
-/// The quickest one counts for this long, and up to twice as long.
+/// The fastest latency is remembered for one to two such windows.
 const BASELINE_WINDOW: Duration = Duration::from_secs(600);
-/// Stripes that survive at most one further loss, and two.
+/// Ranks of stripes that survive at most one further loss, and two.
 const URGENT_RANK: usize = 2;
 const AT_RISK_RANK: usize = 3;
 
-/// How a stripe's shards came to be there.
+/// How a stripe's shards were repaired.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) enum RepairMethod {
     Copied,
     Computed,
 }
 
-/// What takes about as long.
+/// Groups repairs with comparable latency: the method, and log2 of the size.
 type LatencyClass = (RepairMethod, u32);
 
 pub(super) struct ConcurrencyLimit {
@@ -42,7 +38,7 @@ pub(super) struct ConcurrencyLimit {
     current: usize,
     max_bytes: usize,
     is_fixed: bool,
-    /// Stripes since the number changed last, and those of them that took long.
+    /// Stripes completed since the last adjustment, and how many of them were slow.
     samples: (usize, usize),
     baseline: BTreeMap<LatencyClass, Duration>,
     previous_baseline: BTreeMap<LatencyClass, Duration>,
@@ -50,7 +46,7 @@ pub(super) struct ConcurrencyLimit {
 }
 
 impl ConcurrencyLimit {
-    /// Of a node with so many disks; `is_fixed` where a bandwidth was set.
+    /// `is_fixed` disables adaptation, for when a bandwidth is configured.
     pub(super) fn new(disks: usize, is_fixed: bool) -> Self {
         Self {
             min: disks.max(2),
@@ -65,12 +61,12 @@ impl ConcurrencyLimit {
         }
     }
 
-    /// Whether a stripe of this rank is begun beside so many others; with it there would be shards of so many bytes.
+    /// Returns whether a stripe of this rank may start while `stripes` others are running. `bytes` is the total including it.
     pub(super) fn can_start(&self, rank: usize, stripes: usize, bytes: usize) -> bool {
         stripes == 0 || (stripes < self.limit_for(rank) && bytes <= self.max_bytes)
     }
 
-    /// Stripes at once, beside one of this rank: the lower, the fewer further losses it survives.
+    /// Returns the concurrency limit for a stripe of this rank; lower ranks are more urgent.
     fn limit_for(&self, rank: usize) -> usize {
         match rank {
             _ if self.is_fixed => self.max,
@@ -80,7 +76,7 @@ impl ConcurrencyLimit {
         }
     }
 
-    /// A stripe with shards of so many bytes took this long.
+    /// Records a stripe's repair latency, and adjusts the limit after enough samples.
     pub(super) fn record_latency(
         &mut self,
         method: RepairMethod,
@@ -112,7 +108,7 @@ impl ConcurrencyLimit {
 mod tests {
     use super::*;
 
-    /// As many stripes as make the pace change so often.
+    /// Records enough samples to cause `changes` adjustments.
     fn rebuild(concurrency: &mut ConcurrencyLimit, changes: usize, milliseconds: u64) {
         for _ in 0..changes {
             for _ in 0..concurrency.current {

@@ -1,9 +1,8 @@
-//! Computing for others: a lost shard is computed by a node that has another shard of its stripe, and sent to its home, which stores it.
+//! Remote reconstruction: a node with another shard of the stripe reconstructs a lost shard, and sends it to its home.
 //!
-//! In a cluster of 14 nodes all that a disk has lost belongs on the other disks of its node. If that node computed it alone, ten times as much would have to come
-//! over its links. So it asks the others, as many as have something to do, and computes itself only what they have no memory for.
+//! In a cluster of 14 nodes, all shards of a lost disk belong on the other disks of its node. Reconstructing them locally would pull ten times that data over one node's links. So the node spreads the work over as many helpers as it can keep busy, and reconstructs only what they have no memory for.
 //!
-//! Invariant: who computes for others keeps and stores nothing; the home takes only what matches the digest in the stripe's row.
+//! Invariants: a helper stores nothing, and the home accepts only a shard that matches the digest in the stripe's row.
 
 use super::resources::RepairResources;
 use super::sources::{FetchedShard, ShardSources, VerifyMode, matches_digest, reconstruct, ten_shards_bytes};
@@ -25,14 +24,13 @@ use tenfour_types::{Level, NodeId, Scaled, ShardIndex, StripeRow, TargetId};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-/// Longer than this nobody is helped. The home gives up the connection, and all else that it asks for over it, when no answer comes within
-/// `COMPUTE_TIMEOUT`.
+/// Time limit for one reconstruction. If the response is late, the home abandons the connection, with all its other requests.
 const COMPUTE_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Whoever refuses is asked after all others for so long.
+/// How long a helper that rejected a request is tried last.
 const REJECTION_BACKOFF: Duration = Duration::from_secs(1);
 
-/// What the shard service hands such requests to.
+/// Handles reconstruction requests from the shard service.
 pub(crate) struct Helper {
     pub(super) resources: Arc<RepairResources>,
     pub(super) opened: watch::Receiver<Targets>,
@@ -40,7 +38,7 @@ pub(crate) struct Helper {
 }
 
 impl Helper {
-    /// The shard, in memory that has room for its payload. Refused at once where there is no memory for ten others.
+    /// Reconstructs a shard into `memory`, which must fit its payload. Fails immediately if there is no memory for the ten inputs.
     pub(crate) async fn compute(
         &self,
         row: StripeRow,
@@ -75,14 +73,14 @@ impl Helper {
                     Err(returned) => memory = returned,
                 }
             }
-            // One of the ten was wrong when it was stored: the home looks for others.
+            // One of the ten inputs was already wrong when it was stored; the home will try others.
             Err(FetchError::WrongShard)
         });
         computed.await.map_err(|_| ShardError::Overloaded)?.map_err(to_shard_error)
     }
 }
 
-/// The shard, computed from these ten into the memory, which comes back if it is not the one that was lost.
+/// Reconstructs a shard from ten inputs into `memory`. Returns the memory as the inner error if the result does not match its digest.
 fn compute(
     codec: &dyn Codec,
     row: &StripeRow,
@@ -98,27 +96,26 @@ fn compute(
     Ok(if is_right { Ok(Fetched { memory, range: 0..bytes, table }) } else { Err(memory) })
 }
 
-/// The nodes that were asked before.
+/// The load on each helper that has been used.
 #[derive(Default)]
 pub(super) struct HelperLoads(Mutex<BTreeMap<NodeId, HelperLoad>>);
 
 #[derive(Default)]
 struct HelperLoad {
-    /// How many shards it computes for this node now.
+    /// Number of shards that it is reconstructing for this node.
     shards: usize,
-    /// When it did not do it last.
+    /// When it last rejected a request.
     rejected_at: Option<Instant>,
 }
 
-/// A shard that a node computes: counted until it is dropped.
+/// Counts as one shard of a helper's load until dropped.
 pub(super) struct HelperGuard<'a> {
     loads: &'a HelperLoads,
     pub(super) node: NodeId,
 }
 
 impl HelperLoads {
-    /// Takes out of the nodes the one that computes the fewest now; of several one that was asked before, or else the first. Who computes needs memory
-    /// for ten shards and connections to all others: that is taken of as many nodes as have something to do, and of each as little as possible.
+    /// Removes and returns the least busy of `nodes`. Ties go to a helper that was used before, then to the first. Each helper needs memory for ten shards and connections to all other nodes, so this uses no more helpers than can be kept busy.
     pub(super) fn least_busy(&self, nodes: &mut Vec<NodeId>, now: Instant) -> Option<HelperGuard<'_>> {
         let mut loads = self.0.lock();
         let busy = |node: &NodeId| {
@@ -135,7 +132,7 @@ impl HelperLoads {
 }
 
 impl HelperGuard<'_> {
-    /// The node did not do it: for a moment others are asked first.
+    /// Records a rejection, so that other helpers are briefly preferred.
     pub(super) fn mark_rejected(self, now: Instant) {
         self.loads.0.lock().entry(self.node).or_default().rejected_at = Some(now);
     }
@@ -149,8 +146,7 @@ impl Drop for HelperGuard<'_> {
     }
 }
 
-/// The nodes that have the stripe's other shards, beginning with another one for each stripe; none while a node of the cluster may not know how to
-/// compute for others.
+/// Returns the nodes that hold the stripe's other shards, rotated per stripe. Empty until the cluster's level supports remote reconstruction.
 pub(super) fn helpers(
     level: Level,
     map: &ClusterMap,

@@ -1,14 +1,13 @@
-//! How long targets took for a shard lately, so that the quick ones are asked first: of the thirteen that can be asked, ten are enough. A disk that many
-//! stripes need is spared that way, and so is one that clients keep busy.
+//! Tracks recent fetch latency per target, so that repair reads from the fastest ten of the thirteen candidates. This spares disks that many stripes need, or that clients keep busy.
 
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 use tenfour_types::TargetId;
 
-/// What a target took is forgotten after this: it is asked again, and may be quicker by then.
+/// Samples expire after this long, so that a slow target is tried again.
 const SAMPLE_TTL: Duration = Duration::from_secs(10);
-/// Each new time counts for one part of so many.
+/// The newest sample has weight 1/N in the moving average.
 const EWMA_DIVISOR: u32 = 4;
 
 #[derive(Default)]
@@ -23,7 +22,7 @@ impl TargetLatencies {
         *since = now;
     }
 
-    /// Grows by one when the time doubles, so that those which are about as quick share the work; 0 for who was not asked lately.
+    /// Returns the latency on a log2 scale, so that similarly fast targets share the work; 0 without a recent sample.
     pub(super) fn slowness(&self, target: TargetId, now: Instant) -> u32 {
         let known = self.0.lock().get(&target).copied();
         let recent = known.filter(|(since, _)| now.duration_since(*since) < SAMPLE_TTL);

@@ -1,21 +1,12 @@
-//! Repair: every shard that belongs on a target of this node comes to be there.
+//! Repair: ensures that every shard whose home is on this node is present there.
 //!
-//! **Who does what.** Each shard has one home, the target of its slot, and the home's node rebuilds it: no two nodes store the
-//! same shard, and nobody has to share out the work. A target that is lost is repaired by all nodes that its slots moved to, side
-//! by side. Three kinds of shards are looked for: those of slots that moved here and are not whole yet, those that went elsewhere when
-//! they were written ([`tenfour_types::Override`]), and copies here that were found damaged when somebody read them. Stripes that survive the fewest further losses come first.
-//! Shards whose homes are full stay away, spread over other nodes ([`spread`]).
+//! **Division of work.** Each shard has one home, the target of its slot, and that target's node repairs it, so no two nodes store the same shard and no coordinator is needed. A lost target is repaired in parallel by all nodes that its slots moved to. Repair looks for three kinds of shards: those of slots that are moving here, those that were written elsewhere ([`tenfour_types::Override`]), and local copies that a read found damaged. Stripes that survive the fewest further losses come first. Shards whose homes are full stay elsewhere, spread over other nodes ([`spread`]).
 //!
-//! **Why it is safe** beside PUT, overwrite, DELETE and another change of the map is told in `docs/adr/0005-repair.md`. In short: a
-//! look at the stripe table counts only when every index group had committed the map's fences before it began; a shard is
-//! immutable and found by its digest, so that the same one stored twice is one; and both words that repair says to metadata
-//! (these slots are whole, these shards are at home) are compared with what is there, and with the epoch in which the slot moved
-//! last, before they change anything.
+//! **Why it is safe** with concurrent PUTs, overwrites, DELETEs and map changes is explained in `docs/adr/0005-repair.md`. In short: a scan of the stripe table counts only if every index group had committed the map's fences before it started; shards are immutable and identified by digest, so storing one twice is idempotent; and both of repair's metadata commands (slots are complete, shards are home) are checked against the current state, and against the epoch of the slot's last move, before they apply.
 //!
-//! Who computes a lost shard is another matter: nodes that have others of its stripe do it for its home ([`help`]).
+//! A lost shard is usually reconstructed by a node that has another shard of its stripe ([`help`]).
 //!
-//! It keeps no state: after a restart it looks again, and finds what it has stored already. It takes what clients leave of disks and links
-//! ([`concurrency`]), and holds no more than its share of memory. It deletes nothing, and looks for no damage: readers meet it, and `scrub` does.
+//! Repair keeps no persistent state: after a restart it scans again, and finds the shards that it already stored. It uses the disk and link capacity that clients leave ([`concurrency`]), and a bounded amount of memory. It deletes nothing and does not search for damage, which readers and `scrub` detect.
 
 mod assignment;
 mod concurrency;
@@ -50,14 +41,14 @@ use tenfour_types::Scaled;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
-/// Stripes that have shards elsewhere are looked for so often; a new map is looked at when it comes.
+/// Interval between scans for stripes with overrides. A new map triggers a round immediately.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
-/// Shards that cannot go home are looked for so often: after a look that found some, and after one that found none.
+/// Intervals between scans for shards that cannot go home: after a scan that found some, and after one that found none.
 const SPREAD_INTERVALS: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(300));
-/// While the metadata groups are told of a new map, it is tried again after this.
+/// Retry interval while a new map's fences are being committed.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Repair of a running node. Dropping it ends it; what it stored stays.
+/// A node's repair task. Dropping it stops the task.
 pub struct Repair {
     counters: Arc<Counters>,
     helper: Arc<Helper>,
@@ -82,23 +73,22 @@ impl Repair {
         Self { counters, helper: Arc::new(helper), _task: BackgroundTask::spawn(worker.run(opened)) }
     }
 
-    /// Who computes shards for other nodes.
+    /// Returns the handler that reconstructs shards for other nodes.
     pub(crate) fn helper(&self) -> &Arc<Helper> {
         &self.helper
     }
 
-    /// How far it is.
     pub fn progress(&self) -> RepairProgress {
         self.counters.progress()
     }
 
-    /// How many targets the last complete round covered: they have all shards that could be fetched for them then. 0 before the first one.
+    /// Returns the number of targets that the last complete round covered; they have all shards that were obtainable then. 0 before the first round.
     pub fn targets_checked(&self) -> usize {
         self.counters.targets_checked.load(Ordering::Relaxed)
     }
 }
 
-/// What every round works with.
+/// State shared by all rounds.
 struct Worker {
     config: NodeConfig,
     /// The targets that were open when the round began.
@@ -110,7 +100,7 @@ struct Worker {
     postponed: Postponed,
 }
 
-/// Why a round was not finished.
+/// Why a round failed.
 #[derive(Debug, thiserror::Error)]
 enum RoundError {
     #[error("metadata request failed: {0}")]
@@ -153,7 +143,7 @@ impl Worker {
                 next_spread = Instant::now() + pause.scaled();
             }
             self.resources.release_if_idle().await;
-            // Until there is a new map, and not for ever.
+            // Wait for a new map, or for the poll interval.
             let _ = timeout(POLL_INTERVAL.scaled(), self.metadata.map_after(epoch)).await;
         }
     }

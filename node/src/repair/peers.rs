@@ -1,4 +1,4 @@
-//! The nodes that shards are fetched from: a connection to each that is needed, made when it is, for as long as a round lasts.
+//! Connections to the nodes that repair fetches from, opened on demand and kept for one round.
 
 use crate::config::NodeConfig;
 use crate::peer::Peer;
@@ -11,13 +11,13 @@ use tenfour_types::shard_service::Hello;
 use tenfour_types::{NodeId, Scaled};
 use tokio::time::Instant;
 
-/// A node whose connection failed is connected to again after so long.
+/// Minimum interval between connection attempts to a node.
 const RECONNECT_DELAY: Duration = Duration::from_secs(10);
 
 pub(super) struct Peers {
     domain: Domain,
     hello: Hello,
-    /// Each since when it is there. One that failed is replaced after [`RECONNECT_DELAY`]: a round may take hours.
+    /// Each connection with its creation time. A failed one is replaced after [`RECONNECT_DELAY`], since a round may take hours.
     links: tokio::sync::Mutex<HashMap<NodeId, (Instant, Link)>>,
 }
 
@@ -29,7 +29,7 @@ impl Peers {
         Self { domain, hello, links: tokio::sync::Mutex::default() }
     }
 
-    /// What the node that needs it may use, while it lasts.
+    /// Returns a live connection to `node`, connecting if necessary.
     pub(super) async fn get(&self, node: NodeId, map: &ClusterMap) -> Option<Link> {
         let (link, failed) = {
             let mut links = self.links.lock().await;
@@ -52,7 +52,7 @@ impl Peers {
     async fn connect(&self, node: NodeId, map: &ClusterMap) -> Option<Peer> {
         let hello = Hello { node, ..self.hello.clone() };
         let advertised = &map.nodes.get(&node)?.endpoints;
-        // Whom one node reaches by its first link, the next one reaches by its second.
+        // Rotate the endpoints, so that different nodes use different links to the same peer.
         let rotation = self.hello.node.0.wrapping_add(node.0) as usize;
         for endpoint in self.domain.candidate_endpoints(advertised, rotation) {
             match Peer::connect(&self.domain, &endpoint, &hello).await {

@@ -1,8 +1,6 @@
-//! What a round could not do: the next ones leave it out for a while. To try it again takes reading all copies of a slot once more, or nine shards of a
-//! stripe that needs ten, and is mostly in vain.
+//! Postpones shards that a round failed to repair. Retrying means rereading all copies of a slot, or nine shards of a stripe that needs ten, and usually fails again.
 //!
-//! All of it is tried when the map changes or a disk of this node has room again, and otherwise after a pause that doubles each time. Shards that are
-//! found damaged meanwhile, or stored elsewhere, are none of it, and wait for nothing. Invariant: a slot that is left out is not called whole.
+//! They are all retried when the map changes or a local disk has space again, and otherwise with exponential backoff. Shards that become damaged or misplaced meanwhile are not postponed. Invariant: a skipped slot is never reported as complete.
 
 use parking_lot::Mutex;
 use std::collections::{BTreeSet, HashSet};
@@ -11,16 +9,16 @@ use std::time::Duration;
 use tenfour_types::{Epoch, GroupId, Scaled, ShardIndex, StripeId, StripeRow, TargetId};
 use tokio::time::Instant;
 
-/// The first pause, and the longest.
+/// Initial and maximum backoff.
 const BACKOFF_RANGE: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(300));
-/// Shards that are remembered; what is elsewhere of more is tried in each round.
+/// Maximum number of remembered shards; further misplaced ones are retried in every round.
 const SHARDS_MAX: usize = 1 << 18;
 
-/// Shards that could not be brought to where they belong.
+/// Shards that could not be repaired.
 #[derive(Default)]
 pub(super) struct FailedShards {
     pub(super) count: u64,
-    /// Those of them that move are not whole.
+    /// Their slots, which must not be reported as complete.
     pub(super) slots: HashSet<(GroupId, ShardIndex)>,
     shards: HashSet<(StripeId, ShardIndex)>,
 }
@@ -39,15 +37,15 @@ impl FailedShards {
     }
 }
 
-/// What it depends on whether a round fails, as far as this node knows.
+/// Conditions whose change may let a failed repair succeed.
 #[derive(Clone, Default)]
 pub(super) struct RetryConditions {
     pub(super) epoch: Epoch,
-    /// The targets here that take shards.
+    /// Local targets with free space.
     pub(super) writable_targets: BTreeSet<TargetId>,
 }
 
-/// From round to round.
+/// Backoff state that is kept between rounds.
 #[derive(Default)]
 pub(super) struct Postponed(Mutex<State>);
 
@@ -60,7 +58,7 @@ struct State {
 }
 
 impl Postponed {
-    /// What a round that begins now leaves out.
+    /// Returns the shards that a round starting now should skip.
     pub(super) fn skipped(&self, conditions: &RetryConditions, now: Instant) -> Arc<FailedShards> {
         let state = self.0.lock();
         let is_unchanged = conditions.epoch == state.conditions.epoch
@@ -71,7 +69,7 @@ impl Postponed {
         }
     }
 
-    /// A round has ended that left nothing out, and this is what it could not do. What fails in the others is tried again in the next one.
+    /// Records the failures of a round that skipped nothing. Failures of other rounds are retried in the next round.
     pub(super) fn record(&self, conditions: RetryConditions, failed: FailedShards, now: Instant) {
         let mut state = self.0.lock();
         if failed.count == 0 {

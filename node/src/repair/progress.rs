@@ -1,4 +1,4 @@
-//! What repair has done and what is left: for heartbeats, and so for `status`.
+//! Repair progress counters, reported in heartbeats and shown by `status`.
 
 use parking_lot::Mutex;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -13,41 +13,38 @@ pub(super) struct Counters {
     bytes_read: AtomicU64,
     /// The number of targets that were in service at the start of the last complete round.
     pub(super) targets_checked: AtomicUsize,
-    /// While a round rebuilds shards: since when, and what had been made before it.
+    /// During a round: its start time, and `bytes_rebuilt` at that time.
     round: Mutex<Option<(Instant, u64)>>,
 }
 
 impl Counters {
-    /// A round begins that has so many shards to look after.
+    /// Starts a round with `shards` to check or repair.
     pub(super) fn start_round(&self, shards: u64) {
         self.remaining.store(shards, Ordering::Relaxed);
         *self.round.lock() = Some((Instant::now(), self.bytes_rebuilt.load(Ordering::Relaxed)));
     }
 
-    /// No round is running.
     pub(super) fn end_round(&self) {
         *self.round.lock() = None;
     }
 
-    /// What is left after all.
+    /// Corrects the number of remaining shards.
     pub(super) fn set_remaining(&self, shards: u64) {
         self.remaining.store(shards, Ordering::Relaxed);
     }
 
-    /// So many shards are where they belong.
+    /// Records that `shards` more are now at their homes.
     pub(super) fn record_in_place(&self, shards: usize) {
         let less = |remaining: u64| Some(remaining.saturating_sub(shards as u64));
-        // It never fails: `less` always gives a number.
+        // Cannot fail: the closure always returns `Some`.
         let _ = self.remaining.fetch_update(Ordering::Relaxed, Ordering::Relaxed, less);
     }
 
-    /// A shard of so many bytes was rebuilt.
     pub(super) fn record_rebuilt(&self, bytes: usize) {
         self.shards_rebuilt.fetch_add(1, Ordering::Relaxed);
         self.bytes_rebuilt.fetch_add(bytes as u64, Ordering::Relaxed);
     }
 
-    /// So many bytes were read for it.
     pub(super) fn record_read(&self, bytes: usize) {
         self.bytes_read.fetch_add(bytes as u64, Ordering::Relaxed);
     }

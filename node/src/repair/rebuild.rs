@@ -1,7 +1,6 @@
-//! One stripe: the shards of it that belong here are found, copied, or computed from ten others, and stored.
+//! Repairs one stripe: each shard that belongs here is found locally, copied, or reconstructed from ten others, and stored.
 //!
-//! Invariant: a shard is called done when the target has read a whole good copy of it, or its group commit has made one durable.
-//! A good copy is never written over, and what does not match the digest in the stripe's row is never stored.
+//! Invariants: a shard counts as repaired only when the target has read an intact copy or made one durable. An intact copy is never overwritten, and data that does not match the digest in the stripe's row is never stored.
 
 use super::assignment::NeededShard;
 use super::concurrency::RepairMethod;
@@ -23,17 +22,16 @@ use tenfour_types::record::{ShardHeader, header_bytes, record_bytes};
 use tenfour_types::shard_service::{ShardError, ShardTable};
 use tenfour_types::{Scaled, ShardIndex, StripeRow, TargetId};
 
-/// So many nodes are asked to compute a shard before this one does it.
+/// Number of helpers to try before reconstructing a shard locally.
 const HELPER_ATTEMPTS: usize = 2;
 
-/// What all stripes of a round share.
+/// State shared by all stripes of a round.
 pub(super) struct RepairContext {
     pub(super) sources: ShardSources,
-    /// For shards that are not lost and move.
+    /// Limits the rate of moving shards that are not lost.
     pub(super) move_limiter: RateLimiter,
-    /// What other nodes compute for it now.
     pub(super) helper_loads: HelperLoads,
-    /// Targets of this node that have refused a shard: nothing more is made for them in this round.
+    /// Local targets that rejected a shard; they get no more in this round.
     pub(super) rejecting_targets: Mutex<BTreeSet<TargetId>>,
 }
 
@@ -41,30 +39,29 @@ pub(super) struct RepairContext {
 enum LocalCopy {
     Intact,
     Missing,
-    /// It cannot say now.
+    /// The target could not be checked.
     Unknown,
 }
 
-/// Which of a shard's holders are asked for a copy. Poisoned ones, which may hang, only when it cannot be computed.
+/// Which holders to copy a shard from. Poisoned disks may hang, so they are tried only if reconstruction fails.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum SourceDisks {
     Healthy,
     Poisoned,
 }
 
-/// A stripe and what is wanted of it.
+/// A stripe, and its shards that need repair.
 pub(super) struct Job {
     pub(super) row: StripeRow,
     pub(super) needed: Vec<NeededShard>,
 }
 
-/// What became of it.
 pub(super) struct JobResult {
     pub(super) row: StripeRow,
-    /// Shards that are where they belong now.
+    /// Shards that are now at their homes.
     pub(super) repaired: Vec<NeededShard>,
     pub(super) failed: Vec<NeededShard>,
-    /// How long it took, where that tells how busy the cluster is.
+    /// The repair's duration, if it indicates the cluster's load.
     pub(super) latency: Option<(RepairMethod, Duration)>,
 }
 
@@ -84,14 +81,14 @@ impl Job {
         let (mut lost, mut latency) = (Vec::new(), None);
         let record = record_bytes(row.shard_bytes()).next_multiple_of(4096);
         if !missing.is_empty() {
-            // One after the other.
+            // Shards are copied sequentially, so one record's memory is enough.
             let _reserved = context.sources.pool.reserve(record).await;
             for shard_to_repair in missing {
                 let started = Instant::now();
                 match context.copy(&row, shard_to_repair, SourceDisks::Healthy).await {
                     Some(record) => {
                         context.store(shard_to_repair, record, &mut repaired, &mut failed).await;
-                        // What is not lost and merely moves has a pace of its own.
+                        // Plain moves have their own rate limit, so their latency is not a load signal.
                         latency = shard_to_repair
                             .override_target
                             .map(|_| (RepairMethod::Copied, started.elapsed()));
@@ -99,7 +96,7 @@ impl Job {
                     None => lost.push(shard_to_repair),
                 }
             }
-            // Several are computed here, from one reading.
+            // Only a single lost shard goes to a helper; several are reconstructed locally from one read.
             if let [only] = lost[..] {
                 let started = Instant::now();
                 if let Some(record) = context.compute_on_helper(&row, only).await {
@@ -135,7 +132,7 @@ impl Job {
 }
 
 impl RepairContext {
-    /// Whether the target has a good copy already; one that is found is not buried afterwards, as long as a row needs it there (ADR 6).
+    /// Checks whether the target already has an intact copy. Such a copy is not tombstoned afterwards while a row needs it there (ADR 6).
     async fn local_copy(&self, row: &StripeRow, needed: NeededShard) -> LocalCopy {
         let Some(target) = self.sources.targets.get(&needed.target) else { return LocalCopy::Unknown };
         let key = ShardKey { stripe: row.id, index: needed.index, digest: row.digests[needed.index.get()] };
@@ -150,7 +147,7 @@ impl RepairContext {
         }
     }
 
-    /// The shard's record, copied from where an override or the slot's earlier targets have it.
+    /// Copies a shard from its override target or the slot's previous targets, and returns its record.
     async fn copy(
         &self,
         row: &StripeRow,
@@ -175,7 +172,7 @@ impl RepairContext {
         None
     }
 
-    /// The lost shard's record, computed by one of the nodes that have the stripe's others.
+    /// Has a helper reconstruct the lost shard, and returns its record.
     async fn compute_on_helper(&self, row: &StripeRow, needed: NeededShard) -> Option<Verified<Buffer>> {
         let (start, bytes) = (header_bytes(row.shard_bytes()), row.shard_bytes());
         let ShardSources { map, targets, level, .. } = &self.sources;
@@ -192,9 +189,7 @@ impl RepairContext {
         None
     }
 
-    /// Computes the lost shards from ten others, and stores those that match their digests: the rest stays in `lost`. Where one does not match
-    /// though the ten were verified, one of them was wrong already when it was summed: most likely parity, so then all the data is taken, and
-    /// other parity each time.
+    /// Reconstructs the lost shards from ten others, and stores those that match their digests; the rest stay in `lost`. A mismatch from ten verified inputs means that one was already wrong when it was checksummed. That is most likely parity, so retries use all data shards and different parity each time.
     async fn compute(
         &self,
         row: &StripeRow,
@@ -211,7 +206,7 @@ impl RepairContext {
                 return Ok(());
             }
             let absent: Vec<ShardIndex> = lost.iter().map(|needed| needed.index).collect();
-            // The same ten are read again: the node with a damaged copy is to learn of it.
+            // Reread the same ten with verification, so that a node with a damaged copy finds out.
             let others = match unverified.take() {
                 Some(others) => others,
                 None => self.sources.candidates(row, &absent, first_parity).await?,
@@ -238,7 +233,7 @@ impl RepairContext {
         if lost.is_empty() { Ok(()) } else { Err(FetchError::WrongShard) }
     }
 
-    /// The shards' records, computed from these ten; `None` for one that does not match its digest.
+    /// Reconstructs the records of the lost shards; `None` for any that does not match its digest.
     async fn reconstruct(
         &self,
         row: &StripeRow,
@@ -292,7 +287,7 @@ impl RepairContext {
     }
 }
 
-/// What [`build_record`] makes of a computed payload; `None` when it is not the shard of the row.
+/// Like [`build_record`], for a reconstructed payload; `None` if it does not match the row's digest.
 fn verify_and_build_record(
     map: &ClusterMap,
     row: &StripeRow,
@@ -309,7 +304,7 @@ fn verify_and_build_record(
     build_record(map, row, needed, memory, &table)
 }
 
-/// Makes the payload that lies behind the room for a header, and was held against this table, a record for its home.
+/// Builds the record for a shard's home. `memory` holds the payload after space for the header, already verified against `table`.
 fn build_record(
     map: &ClusterMap,
     row: &StripeRow,

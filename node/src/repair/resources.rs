@@ -1,7 +1,6 @@
-//! What a node repairs with: registered memory, connections to other nodes, and what is known of them. Its own repair shares them with what it
-//! computes for others, so that `repair_memory` and `repair_bandwidth` bound both together.
+//! Repair's resources: registered memory, peer connections and latency statistics. Local repair shares them with reconstruction for other nodes, so `repair_memory` and `repair_bandwidth` limit both together.
 //!
-//! Memory and connections are there only while they are needed.
+//! Memory and connections are held only while they are needed.
 
 use super::latency::TargetLatencies;
 use super::peers::Peers;
@@ -18,10 +17,10 @@ use tenfour_types::Scaled;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout};
 
-/// Memory comes within this: whoever needs it has reserved it.
+/// A lease should not take this long, since its memory was reserved.
 const MEMORY_TIMEOUT: Duration = Duration::from_secs(10);
 const PAGE_BYTES: usize = 4096;
-/// Who was helped lately is likely to ask again: for so long memory and connections stay.
+/// Memory and connections are kept this long after helping a node, which is likely to ask again.
 const HELPER_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) struct RepairResources {
@@ -40,7 +39,7 @@ struct PoolState {
     last_helped: Option<Instant>,
 }
 
-/// Memory and connections.
+/// Repair's registered memory and peer connections.
 pub(super) struct RepairPool {
     pub(super) peers: Peers,
     pool: Pool,
@@ -60,7 +59,7 @@ impl RepairResources {
         }
     }
 
-    /// Opens it, unless it is open.
+    /// Returns the pool, creating it if necessary.
     pub(super) fn acquire(&self) -> Result<Arc<RepairPool>, OpenError> {
         let mut open = self.state.lock();
         if let Some(pool) = &open.pool {
@@ -71,13 +70,13 @@ impl RepairResources {
         Ok(pool)
     }
 
-    /// The same for who helps another node.
+    /// Like `acquire`, and records that another node was helped.
     pub(super) fn acquire_for_helping(&self) -> Result<Arc<RepairPool>, OpenError> {
         self.state.lock().last_helped = Some(Instant::now());
         self.acquire()
     }
 
-    /// Closes it, unless somebody is in it, or will be soon.
+    /// Releases the pool, unless it is in use or was recently used for helping.
     pub(super) async fn release_if_idle(&self) {
         let left = {
             let mut open = self.state.lock();
@@ -102,18 +101,18 @@ impl RepairPool {
         settings.tunables = config.tunables.clone();
         let domain = Domain::open_with_fallback(settings, &optional)?;
         let pool = domain.pool().clone();
-        // What is left over keeps the free pages from lying scattered.
+        // Leave an eighth unreserved, to absorb fragmentation.
         let pages = pool.capacity_bytes() / PAGE_BYTES / 8 * 7;
         let memory = Arc::new(Semaphore::new(pages));
         Ok(Self { peers: Peers::new(config, domain), pool, memory, pages })
     }
 
-    /// Waits for room. Who has some asks for no more before he has given it back: otherwise all could wait for each other.
+    /// Waits for a memory reservation. A holder must not reserve more before releasing it, or all could deadlock.
     pub(super) async fn reserve(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
         Arc::clone(&self.memory).acquire_many_owned(self.pages_of(bytes)).await.ok()
     }
 
-    /// Room, if there is some now.
+    /// Reserves memory if it is available now.
     pub(super) fn try_reserve(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
         Arc::clone(&self.memory).try_acquire_many_owned(self.pages_of(bytes)).ok()
     }
@@ -122,7 +121,7 @@ impl RepairPool {
         bytes.div_ceil(PAGE_BYTES).min(self.pages) as u32
     }
 
-    /// Memory, by who has reserved it.
+    /// Leases a buffer. The caller must hold a reservation.
     pub(super) async fn lease(&self, bytes: usize) -> Result<Buffer, FetchError> {
         let leased = timeout(MEMORY_TIMEOUT.scaled(), self.pool.lease(bytes)).await;
         leased.ok().and_then(Result::ok).ok_or(FetchError::MemoryTimeout)

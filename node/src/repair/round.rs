@@ -1,7 +1,6 @@
-//! One look at this node's part of the stripe table by one map, and everything that it finds to be done.
+//! A repair round: scans this node's part of the stripe table under one map, and repairs what it finds.
 //!
-//! Invariant: a slot is called whole only when every row that the last walk met, which began after every index group had committed
-//! the map's fences, has its shard on the slot's target. Rows that come meanwhile were written by this map, to that target.
+//! Invariant: a slot is reported as complete only if every row of the last scan has its shard on the slot's target, and that scan started after every index group had committed the map's fences. Rows added meanwhile were written under this map, to that target.
 
 mod complete;
 
@@ -28,9 +27,9 @@ use tokio::time::Instant;
 pub(super) enum Outcome {
     /// Nothing is left to do.
     Done,
-    /// The map's fences are still on their way, or a newer one has more urgent work.
+    /// The map's fences are still pending, or a newer map has more urgent work.
     Retry,
-    /// Some shards cannot be had now.
+    /// Some shards cannot be repaired now.
     Incomplete,
 }
 
@@ -69,7 +68,7 @@ impl<'a> Round<'a> {
         let (mut shards, ranks) = self.survey(&assignment).await?;
         shards += damaged.iter().map(|job| job.needed.len() as u64).sum::<u64>();
         if shards == 0 {
-            // That was a walk too, and it met no row whose shard could be missing.
+            // The survey was a full scan, and found no row with a possibly missing shard.
             self.complete_slots(&assignment, &HashSet::new(), map.epoch, &full).await?;
             return Ok(self.finish(map.epoch, FailedShards::default()));
         }
@@ -91,7 +90,7 @@ impl<'a> Round<'a> {
         Ok(self.finish(map.epoch, std::mem::take(&mut work.failed)))
     }
 
-    /// Notes what is left: for who asks, and for the next rounds.
+    /// Records the remaining shards, for progress reports and for later rounds.
     fn finish(&self, epoch: Epoch, failed: FailedShards) -> Outcome {
         let left = self.skipped.count + failed.count;
         self.worker.counters.set_remaining(left);
@@ -109,7 +108,7 @@ impl<'a> Round<'a> {
         self.worker.targets.iter().filter(|(_, target)| target.is_in_service()).map(|(id, _)| *id)
     }
 
-    /// Copies on this node's targets that were found damaged, as far as their stripes still name them.
+    /// Returns jobs for local copies that were found damaged, and that their stripes still reference.
     async fn damaged(&self) -> Result<Vec<Job>, RoundError> {
         let mut found: BTreeMap<StripeId, Vec<(TargetId, ShardKey)>> = BTreeMap::new();
         for target in self.healthy() {
@@ -123,7 +122,7 @@ impl<'a> Round<'a> {
         let map = self.worker.metadata.refresh_map().await?;
         let mut jobs = Vec::new();
         for (stripe, copies) in found {
-            // Shards of a metadata backup are in no table: the next backup has new ones.
+            // Shards of a metadata backup have no row, and are not repaired: the next backup replaces them.
             let has_row = self.worker.metadata.index_groups().contains(&stripe.meta_group);
             let row = if has_row { row_of(&self.worker.metadata, stripe).await? } else { None };
             let is_referenced = |(target, key): &(TargetId, ShardKey)| {
@@ -132,7 +131,7 @@ impl<'a> Round<'a> {
             let (referenced, garbage): (Vec<_>, Vec<_>) = copies.into_iter().partition(is_referenced);
             for (target, key) in garbage {
                 if let Some(open) = self.worker.targets.get(&target) {
-                    // One that cannot look says so itself.
+                    // A failing target reports its own errors.
                     let _ = open.run_blocking(move |open| open.mark_unreferenced(&key)).await;
                 }
             }
@@ -151,7 +150,7 @@ impl<'a> Round<'a> {
         !self.assignment(map).moving().is_empty()
     }
 
-    /// Whether no stripe has a shard elsewhere that belongs here, by the map that is known.
+    /// Returns whether no shard that belongs here is stored elsewhere, according to the cached map.
     async fn has_no_overrides(&self) -> Result<bool, RoundError> {
         let map = self.worker.metadata.map();
         let assignment = self.assignment(&map);
@@ -164,7 +163,7 @@ impl<'a> Round<'a> {
         Ok(true)
     }
 
-    /// How many shards there are to look after, and how urgent the stripes are that they belong to.
+    /// Counts the shards to check or repair, and collects the ranks of their stripes.
     async fn survey(&self, assignment: &Assignment<'_>) -> Result<(u64, BTreeSet<usize>), RoundError> {
         let (mut shards, mut ranks) = (0, BTreeSet::new());
         let mut rows = assignment.rows(&self.worker.metadata);
@@ -186,7 +185,7 @@ fn retry_conditions(worker: &Worker, epoch: Epoch) -> RetryConditions {
     RetryConditions { epoch, writable_targets: writable_targets.map(|(id, _)| *id).collect() }
 }
 
-/// Whether a stripe's row says that the shard may be found on the target.
+/// Returns whether the row lists `target` as a possible holder of this copy.
 fn references(map: &ClusterMap, row: &StripeRow, target: TargetId, key: &ShardKey) -> bool {
     row.digests[key.index.get()] == key.digest
         && !map.is_lost(target)

@@ -1,7 +1,6 @@
-//! The shards of a stripe, wherever they are: any ten of them give the others.
+//! Fetches a stripe's shards from local and remote targets, for copying and reconstruction.
 //!
-//! Invariant: what comes from another node is held against the digest in the stripe's row before it is passed on, unless it is only computed from:
-//! then the result is held against its own, which shows one wrong byte in any of the ten as surely, for a tenth of the work ([`VerifyMode`]).
+//! Invariant: remote data is verified against the digest in the stripe's row before use. The exception is input to a reconstruction, where verifying the result detects a wrong byte in any of the ten inputs just as reliably, for a tenth of the work ([`VerifyMode`]).
 
 use super::resources::{RepairPool, RepairResources};
 use crate::Targets;
@@ -20,38 +19,37 @@ use tenfour_types::record::shard_digest;
 use tenfour_types::shard_service::{ShardRef, ShardTable, ToNode};
 use tenfour_types::{Level, NodeId, Scaled, ShardIndex, StripeRow, TargetId};
 
-/// A shard that another node computes takes longer than others: it may have to wait for one that does not answer.
+/// Timeout for remote reconstruction; longer than for a fetch, since the helper may wait for an unresponsive node.
 const COMPUTE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Where shards are read from, by one map.
+/// Reads shards according to one map.
 pub(super) struct ShardSources {
     pub(super) map: Arc<ClusterMap>,
     pub(super) targets: Targets,
     pub(super) resources: Arc<RepairResources>,
     pub(super) pool: Arc<RepairPool>,
-    /// The cluster's.
     pub(super) level: Level,
 }
 
-/// A shard's payload: somewhere in a buffer.
+/// A shard's payload, at `range` of `memory`.
 pub(super) struct FetchedShard {
     pub(super) index: ShardIndex,
     pub(super) memory: Buffer,
     pub(super) range: std::ops::Range<usize>,
-    /// As it was told: right only if the piece was verified.
+    /// As reported by the holder; it matches the payload only if the shard was verified.
     pub(super) table: ShardTable,
 }
 
-/// When it is found out whether a shard that was read is the one that was meant.
+/// When a fetched shard is verified.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum VerifyMode {
-    /// By what is computed from it. If that is not the shard that was lost, the ten are read once more, and each is verified.
+    /// Verify only the reconstructed result. On a mismatch, the ten inputs are read again and each is verified.
     ResultOnly,
-    /// Before it is passed on.
+    /// Verify each shard before use.
     EachShard,
 }
 
-/// Memory that ten shards of a stripe take, bytes.
+/// Returns the memory needed for ten shards of the stripe, in bytes.
 pub(super) fn ten_shards_bytes(row: &StripeRow) -> usize {
     DATA_SHARDS * fetch_buffer_bytes(row.shard_bytes()).next_multiple_of(4096)
 }
@@ -61,7 +59,7 @@ pub(super) fn matches_digest(row: &StripeRow, index: ShardIndex, table: &ShardTa
         && shard_digest(row.id, index, table.payload_bytes, &table.block_sums) == row.digests[index.get()]
 }
 
-/// Computes shards from ten others, each into its place.
+/// Reconstructs `outputs` from ten input shards.
 pub(super) fn reconstruct(
     codec: &dyn Codec,
     row: &StripeRow,
@@ -79,9 +77,7 @@ pub(super) fn reconstruct(
 }
 
 impl ShardSources {
-    /// The other shards that can be asked for, at least ten: those first that are here or come quickly, and last those on disks that may hang.
-    /// Among equals it differs from stripe to stripe which ones are first, so that all nodes share the reading; or it is the data, and then
-    /// parity from `first_parity` on. Where there are fewer, none is read: it would be in vain, again and again until nodes come back.
+    /// Returns the other reachable shards in order of preference: local and fast ones first, disks that may hang last. Ties are rotated per stripe, to spread the reads. With `first_parity`, the order is the data shards, then parity starting there. Fails without reading anything if fewer than ten are reachable.
     pub(super) async fn candidates(
         &self,
         row: &StripeRow,
@@ -103,7 +99,7 @@ impl ShardSources {
         let slowness = |index: ShardIndex| {
             let holder = self.map.holders(row, index).next().filter(|_| first_parity.is_none());
             let holder = holder.filter(|holder| !self.targets.contains_key(holder));
-            // Who was not asked lately is asked before those who were slow, and after what is here.
+            // Order: local targets, then those with no recent sample, then by latency.
             holder.map_or(0, |holder| 1 + self.resources.latencies.slowness(holder, now))
         };
         left.sort_by_cached_key(|index| {
@@ -116,7 +112,7 @@ impl ShardSources {
         Ok(left)
     }
 
-    /// Ten of these shards, the first that can be had.
+    /// Fetches the first ten candidates that can be read.
     pub(super) async fn gather(
         &self,
         row: &StripeRow,
@@ -142,7 +138,7 @@ impl ShardSources {
         Ok(inputs)
     }
 
-    /// Whether a holder of the shard is here, or can be connected to.
+    /// Returns whether a holder of the shard is local or can be connected to.
     async fn is_reachable(&self, row: &StripeRow, index: ShardIndex) -> bool {
         for holder in self.map.holders(row, index).collect::<Vec<_>>() {
             let is_local = self.targets.contains_key(&holder);
@@ -177,7 +173,7 @@ impl ShardSources {
         Err(last)
     }
 
-    /// A shard's payload from one holder, over its node's connection, to `start` of the memory.
+    /// Fetches a shard's payload from one holder's node, into `memory` at offset `start`.
     pub(super) async fn fetch(
         &self,
         (row, index): (&StripeRow, ShardIndex),
@@ -213,12 +209,12 @@ impl ShardSources {
             if !is_unverified {
                 return Err(FetchError::WrongShard);
             }
-            // Once more, verified by the node: if its copy is damaged, it learns of it, and has it rebuilt.
+            // Fetch again with verification on the node, so that it detects and repairs a damaged copy.
             (memory, is_unverified) = (buffer, false);
         }
     }
 
-    /// The payload of a lost shard as another node computes it, in this range of the memory. The caller checks that it is the one.
+    /// Has `node` reconstruct a lost shard into `range` of `memory`. The caller must verify the result.
     pub(super) async fn compute_on(
         &self,
         node: NodeId,
@@ -239,7 +235,7 @@ impl ShardSources {
     }
 }
 
-/// A shard's payload from a target of this node.
+/// Reads a shard's payload from a local target.
 async fn read_local(
     target: &Target<Buffer>,
     row: &StripeRow,

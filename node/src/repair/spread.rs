@@ -1,11 +1,8 @@
-//! Shards that cannot go home, since its disk is full, and of which too many are on one node: those go on to other nodes that have room, the
-//! narrowest stripes first.
+//! Spreads misplaced shards whose home disks are full, and of which one node holds too many, to other nodes with free space, least redundant stripes first.
 //!
-//! As with all repair, the node that is to hold a shard makes it, and nobody deals out the work: which shards go, and where to, follows from the stripe's row and from what
-//! all nodes have told of their disks ([`ClusterMap::respread_misplaced`]). Where two nodes disagree both make a copy; the first word to metadata counts, and the other copy is garbage.
+//! As in all repair, the receiving node creates the copy, with no coordinator: the moves follow from the stripe's row and the nodes' reported disk usage ([`ClusterMap::respread_misplaced`]). If two nodes disagree, both make a copy; the first commit wins, and the other copy is garbage.
 //!
-//! A copy that no row names yet is garbage as well. So it is looked at once more when burials have stopped ([`Target::pin`](crate::store::Target::pin)), and they begin again
-//! when metadata has answered. A word that reaches metadata after its node has died may name a copy that was buried meanwhile: a scrub misses it, and has it rebuilt.
+//! A copy that no row references yet is garbage too. So it is verified again with tombstoning paused ([`Target::pin`](crate::store::Target::pin)) until the commit returns. A commit that arrives after its node died may reference a copy that was tombstoned meanwhile; scrub then finds it missing, and has it rebuilt.
 
 use super::assignment::NeededShard;
 use super::rebuild::{Job, JobResult, RepairContext};
@@ -25,9 +22,9 @@ use tenfour_types::record::RECORD_BYTES_MAX;
 use tenfour_types::shard_service::TargetStatus;
 use tenfour_types::{CommandId, ConfigVersion, LeaseId, Scaled, StripeRow, TargetId};
 
-/// Stripes that are spread before all are looked at again.
+/// Maximum number of stripes spread per scan.
 const BATCH_STRIPES: usize = 1024;
-/// A disk has room when one part of so many is free, and a few shards more: what is left below that is kept for shards that belong there.
+/// A disk has space if more than 1/N of it, plus `FREE_SHARDS_MIN` shards, is free. The rest is reserved for shards whose home it is.
 const FREE_SPACE_DIVISOR: u64 = 16;
 const FREE_SHARDS_MIN: u64 = 4;
 
@@ -37,13 +34,13 @@ pub(super) fn has_space(target: &TargetStatus) -> bool {
         && free > target.capacity_bytes / FREE_SPACE_DIVISOR + FREE_SHARDS_MIN * RECORD_BYTES_MAX as u64
 }
 
-/// The targets that take no shard now, as far as their nodes have told.
+/// Returns the targets that their nodes report as full or unhealthy.
 pub(super) fn full_targets(status: &ClusterStatus) -> BTreeSet<TargetId> {
     let reported = status.targets.values().flatten();
     reported.filter(|target| !has_space(target)).map(|target| target.target).collect()
 }
 
-/// One look at the stripes with shards away from home; how many shards of them have come to this node.
+/// Scans the stripes with overrides once. Returns the number of shards spread to this node.
 pub(super) async fn run(worker: &Worker) -> Result<usize, RoundError> {
     if worker.metadata.level() < INDEX_COMMANDS.level_of(&spread_command(Vec::new())) {
         return Ok(0);
@@ -55,7 +52,7 @@ pub(super) async fn run(worker: &Worker) -> Result<usize, RoundError> {
     let writable_targets: BTreeSet<TargetId> =
         reported().filter(|target| has_space(target)).map(|target| target.target).collect();
     let is_local = |target: &TargetId| worker.targets.get(target).is_some_and(|open| !open.is_poisoned());
-    // Where all have room, shards go home.
+    // If all disks have space, shards go to their homes instead.
     if reported().all(has_space) || !writable_targets.iter().any(is_local) {
         return Ok(0);
     }
@@ -76,7 +73,7 @@ pub(super) async fn run(worker: &Worker) -> Result<usize, RoundError> {
     Ok(spread)
 }
 
-/// The stripes of which shards are to come here, those first that survive the fewest losses.
+/// Returns the stripes with shards to spread to this node, least redundant first.
 async fn jobs_to_spread(
     worker: &Worker,
     map: &ClusterMap,
@@ -107,7 +104,7 @@ async fn jobs_to_spread(
                     due.push((map.redundancy(&row).survives, Job { row, needed }));
                 }
             }
-            // The narrowest of all are kept, however many there are.
+            // Bound memory by keeping only the least redundant stripes.
             if due.len() > BATCH_STRIPES {
                 due.sort_by_key(|(survives, _)| *survives);
                 due.truncate(BATCH_STRIPES);
@@ -118,7 +115,7 @@ async fn jobs_to_spread(
     Ok(due.into_iter().map(|(_, job)| job).collect())
 }
 
-/// Has the row name a shard's new target, if it is there still.
+/// Commits a shard's new target to its row, provided that the copy is still intact.
 async fn commit_override(
     worker: &Worker,
     context: &RepairContext,

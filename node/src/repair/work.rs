@@ -1,4 +1,4 @@
-//! The stripes of a round, rebuilt side by side, as many at once as the pace allows.
+//! Schedules a round's stripe repairs concurrently, within the concurrency limit.
 
 use super::assignment::{Assignment, NeededShard};
 use super::concurrency::ConcurrencyLimit;
@@ -19,29 +19,27 @@ use tenfour_placement::ClusterMap;
 use tenfour_types::{CommandId, ConfigVersion, Epoch, LeaseId, MetaGroupId, Scaled, StripeId};
 use tokio::task::JoinSet;
 
-/// Shards that are said to be at home in one command.
+/// Number of overrides to collect before clearing them in one command.
 const CLEAR_OVERRIDES_BATCH: usize = 128;
-/// Urgent stripes that are remembered as done; of more, the last walk finds that their shards are there.
+/// Maximum number of urgent stripes remembered as done. The final scan rechecks any others.
 const SEEN_MAX: usize = 1 << 20;
-/// An operator's change of the pace is noticed within this, as long as there are stripes to look at.
+/// Interval for picking up an operator's change of the pace during a scan.
 const PACE_REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The work of one round.
 pub(super) struct RoundScheduler<'a> {
     worker: &'a Worker,
     context: Arc<RepairContext>,
     concurrency: ConcurrencyLimit,
     jobs: JoinSet<JobResult>,
-    /// The bytes of a shard of each stripe that is being rebuilt.
+    /// Sum of the shard sizes of the stripes being repaired.
     bytes_in_flight: usize,
-    /// Of each index group: shards that are at home, and whose overrides are still there.
+    /// Per index group: shards that are home, but still have overrides.
     overrides_to_clear: BTreeMap<MetaGroupId, Vec<DisplacedShard>>,
     pub(super) failed: FailedShards,
-    /// When the pace was asked for.
     pace_refreshed_at: Option<Instant>,
-    /// The newest map that was looked at for losses.
+    /// Epoch of the newest map that was checked for new losses.
     checked_epoch: Epoch,
-    /// More was lost since the round began: it ends early, and calls nothing whole.
+    /// More shards were lost during the round, so it ends early and completes no slots.
     pub(super) is_superseded: bool,
 }
 
@@ -80,8 +78,7 @@ impl<'a> RoundScheduler<'a> {
         &self.context
     }
 
-    /// A walk for each rank but the last, the most urgent first, and then one that leaves nothing out: a row's rank may have changed
-    /// since it was counted.
+    /// Scans once per rank except the last, most urgent first. A final scan covers all ranks, since a row's rank may have changed.
     pub(super) async fn walk_all(
         &mut self,
         assignment: &Assignment<'_>,
@@ -121,7 +118,7 @@ impl<'a> RoundScheduler<'a> {
         self.drain().await
     }
 
-    /// Whether the newest map has lost shards for this node that the round does not know of: they do not wait for its end, which may be hours away.
+    /// Returns whether the newest map has lost shards for this node that the round does not cover. They must not wait for its end, which may be hours away.
     fn has_new_losses(&mut self, assignment: &Assignment<'_>) -> bool {
         let map = self.worker.metadata.map();
         if map.epoch > self.checked_epoch {
@@ -131,7 +128,7 @@ impl<'a> RoundScheduler<'a> {
         self.is_superseded
     }
 
-    /// Asks now and then how fast shards may move that are not lost.
+    /// Periodically refreshes the rate limit for moving shards that are not lost.
     async fn refresh_pace(&mut self) {
         if self.pace_refreshed_at.is_some_and(|at| at.elapsed() < PACE_REFRESH_INTERVAL.scaled()) {
             return;
@@ -145,7 +142,7 @@ impl<'a> RoundScheduler<'a> {
         }
     }
 
-    /// Rebuilds damaged copies where they are.
+    /// Rebuilds damaged copies in place.
     pub(super) async fn repair_damaged(&mut self, damaged: Vec<Job>) -> Result<(), RoundError> {
         for job in damaged {
             self.start_job(job, 0).await?;
@@ -161,7 +158,7 @@ impl<'a> RoundScheduler<'a> {
         self.clear_overrides(1).await
     }
 
-    /// Begins with a stripe when there is room for one of its rank.
+    /// Starts a job once the concurrency limit for its rank allows.
     async fn start_job(&mut self, job: Job, rank: usize) -> Result<(), RoundError> {
         let bytes = job.row.shard_bytes();
         while !self.concurrency.can_start(rank, self.jobs.len(), self.bytes_in_flight + bytes) {
@@ -175,7 +172,7 @@ impl<'a> RoundScheduler<'a> {
     }
 
     async fn finish(&mut self, done: Option<JobResult>) -> Result<(), RoundError> {
-        // A job that panicked leaves its slots unknown: none of the round's is called whole.
+        // After a panic the affected slots are unknown, so the round must complete none.
         let Some(JobResult { row, repaired, failed, latency }) = done else {
             return Err(RoundError::JobPanicked);
         };
@@ -184,7 +181,7 @@ impl<'a> RoundScheduler<'a> {
             self.concurrency.record_latency(method, row.shard_bytes(), time, Instant::now());
         }
         if !failed.is_empty() && row_of(&self.worker.metadata, row.id).await?.is_none() {
-            // Its object went meanwhile, and its shards with it.
+            // The object was deleted meanwhile, along with its shards.
             return Ok(());
         }
         for NeededShard { index, .. } in &failed {
@@ -204,7 +201,7 @@ impl<'a> RoundScheduler<'a> {
         self.clear_overrides(CLEAR_OVERRIDES_BATCH).await
     }
 
-    /// Clears the overrides of shards that are at home, where there are so many of a group.
+    /// Clears the overrides of repaired shards, for each group that has at least `at_least`.
     async fn clear_overrides(&mut self, at_least: usize) -> Result<(), RoundError> {
         for (&group, shards) in &mut self.overrides_to_clear {
             if shards.len() < at_least {

@@ -1,13 +1,8 @@
-//! Scrub: every shard on this node's targets is read and verified, again and again, before its stripe needs it.
+//! Scrub: periodically reads and verifies every shard on this node's targets, to find damage before a stripe needs the shard.
 //!
-//! Each target has a scrubber of its own, and each of its cycles looks both ways: first the stripe table is compared with the target's index,
-//! which finds what should be here and is not; then every copy that the index lists is read, which finds what is here and is bad. What it
-//! finds is marked in the target ([`Target::damaged`]), and repair rebuilds it from its stripe. A cycle is spread over most of
-//! [`ScrubConfig::cycle`]; one that an operator wishes goes as fast as [`ScrubConfig::bytes_per_second`] allows. Beside requests it takes no more than a
-//! quarter of a target's time.
+//! Each target has its own scrubber. A cycle first compares the stripe table with the target's index, to find missing shards, and then reads every indexed copy, to find damaged ones. Findings are marked in the target ([`Target::damaged`]) for repair. A scheduled cycle is spread over most of [`ScrubConfig::cycle`]; one that an operator requested runs as fast as [`ScrubConfig::bytes_per_second`] allows. While a target serves requests, scrub takes at most a quarter of its time.
 //!
-//! It writes nothing but a note of where it is, which a restart goes on from. Invariant: the note is never ahead of a finding that has not been
-//! mended yet.
+//! Scrub writes only a checkpoint, from which a restart resumes. Invariant: the checkpoint is never past a finding that has not been repaired.
 
 mod progress;
 mod scrubber;
@@ -28,9 +23,9 @@ use tenfour_rdma::Buffer;
 use tenfour_types::TargetId;
 use tokio::sync::watch;
 
-/// The scrubbers of a running node. Dropping it ends them.
+/// A node's scrubbers. Dropping it stops them.
 pub struct Scrub {
-    /// Dropped first: they wait for wishes.
+    /// Dropped first, since the scrubbers wait on `requested`.
     _scrubbers: BackgroundTask,
     opened: watch::Receiver<Targets>,
     counters: Arc<Counters>,
@@ -46,17 +41,16 @@ impl Scrub {
             counters: Arc::clone(&counters),
             requested: requested.subscribe(),
         };
-        // From the beginning they are ones that have fulfilled no wish.
+        // Register the targets now, so that they count as not having completed any request.
         opened.borrow().keys().for_each(|target| counters.set_state(*target, ScrubState::default(), 0));
         Self { _scrubbers: BackgroundTask::spawn(all.run(opened.clone())), opened, counters, requested }
     }
 
-    /// The number of the last wish that everything be read: a newer one than a target's last begins a cycle on it at once.
+    /// Sets the number of the latest scrub request. A target that has not seen it starts a cycle immediately.
     pub fn request_cycle(&self, number: u64) {
         self.requested.send_if_modified(|known| std::mem::replace(known, number.max(*known)) < number);
     }
 
-    /// How far it is, and what it has found.
     pub fn progress(&self) -> ScrubProgress {
         let targets = self.opened.borrow().clone();
         let is_serving =
@@ -67,7 +61,7 @@ impl Scrub {
     }
 }
 
-/// What all scrubbers begin with.
+/// Starts a scrubber for each target as it opens.
 struct ScrubberSpawner {
     config: ScrubConfig,
     metadata: Metadata,
@@ -76,7 +70,6 @@ struct ScrubberSpawner {
 }
 
 impl ScrubberSpawner {
-    /// A scrubber for each target, as soon as that is open.
     async fn run(self, mut opened: watch::Receiver<Targets>) {
         let mut scrubbers: BTreeMap<TargetId, BackgroundTask> = BTreeMap::new();
         loop {
@@ -90,7 +83,7 @@ impl ScrubberSpawner {
                 });
             }
             if opened.changed().await.is_err() {
-                // The node has ended.
+                // The node has shut down.
                 return;
             }
         }

@@ -1,4 +1,4 @@
-//! How far scrubbing is and what it has found: for heartbeats, and so for `status`.
+//! Scrub progress and findings, reported in heartbeats and shown by `status`.
 
 use super::state::{Phase, ScrubState};
 use parking_lot::Mutex;
@@ -9,15 +9,14 @@ use tenfour_types::TargetId;
 /// What was wrong with a shard.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Finding {
-    /// The disk returned other bytes than were written.
+    /// The data differs from what was written.
     Damaged,
     /// The disk returned an error.
     Unreadable,
-    /// The stripe table names it, and the index does not list it.
+    /// The stripe table expects it here, but the index does not list it.
     Missing,
 }
 
-/// By target.
 #[derive(Default)]
 pub(super) struct Counters(Mutex<BTreeMap<TargetId, TargetCounters>>);
 
@@ -32,19 +31,17 @@ struct TargetCounters {
 }
 
 impl Counters {
-    /// Where a target's scrubbing set_state, and how many bytes its copies have.
+    /// Records a target's scrub state, and the total size of its copies.
     pub(super) fn set_state(&self, target: TargetId, state: ScrubState, to_read: u64) {
         let mut all = self.0.lock();
         let counted = all.entry(target).or_default();
         (counted.state, counted.to_read) = (state, to_read);
     }
 
-    /// A copy was read and is whole.
     pub(super) fn record_intact(&self, target: TargetId) {
         self.0.lock().entry(target).or_default().intact += 1;
     }
 
-    /// A shard is not as it should be.
     pub(super) fn record_finding(&self, target: TargetId, finding: Finding) {
         let mut all = self.0.lock();
         let counted = all.entry(target).or_default();
@@ -55,7 +52,7 @@ impl Counters {
         }
     }
 
-    /// All together; only targets in service can fulfil a wish. `left` is added by whoever knows it.
+    /// Sums all targets. Only those in service count towards completing a request. The caller fills in `left`.
     pub(super) fn progress(&self, requested: u64, is_serving: impl Fn(TargetId) -> bool) -> ScrubProgress {
         let all = self.0.lock();
         let mut sum =

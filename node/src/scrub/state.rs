@@ -1,13 +1,12 @@
-//! Where a target's scrubbing set_state, and what of it is kept for the next start, in the target's index.
+//! A target's scrub state, which is checkpointed in its index.
 //!
-//! Time is counted while the target is served, so that no clock that somebody sets decides when a cycle is due. A lost note costs one more
-//! reading of the disk.
+//! Time is measured as the target's uptime, so that wall-clock changes do not affect the schedule. Losing the checkpoint costs one extra pass over the disk.
 
 use crate::store::ShardKey;
 use std::time::Duration;
 use tenfour_types::TargetId;
 
-/// The name that it is kept under.
+/// The checkpoint's key in the index.
 pub(super) const STATE_KEY: &str = "scrub";
 const VERSION: u8 = 2;
 
@@ -16,41 +15,40 @@ const VERSION: u8 = 2;
 pub(super) enum Phase {
     /// The stripe table is compared with the index.
     Table,
-    /// Copies are read, in the order of their names: those up to this one have been.
+    /// Copies are being read in key order; the last one read, if any.
     Copies(Option<ShardKey>),
-    /// It has ended, or none has begun yet.
+    /// No cycle is running.
     #[default]
     Idle,
 }
 
-/// A target's scrubbing. Times are seconds for which the target has been served.
+/// A target's scrub state. Times are in seconds of the target's uptime.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(super) struct ScrubState {
     pub(super) phase: Phase,
-    /// Now.
+    /// The current time.
     pub(super) uptime_s: u64,
     /// When the cycle began.
     pub(super) started: u64,
     /// When the last one ended.
     pub(super) ended: Option<u64>,
-    /// The last wish that the cycle answers.
+    /// The latest request that this cycle covers.
     pub(super) request: u64,
-    /// The last wish that was fulfilled.
+    /// The latest request that was completed.
     pub(super) completed_request: u64,
     /// Bytes that the cycle has read.
     pub(super) read: u64,
-    /// Copies that were written when the cycle began have a lower sequence. It reads no others: it would never end where more is written than it
-    /// may read.
+    /// The cycle reads only copies with a lower sequence, which existed when it started. Otherwise it would never finish if writes outpace it.
     pub(super) sequence_limit: u64,
 }
 
-/// A target's first cycle begins after so long: whoever just started has better things to do.
+/// Delay before a target's first cycle, so as not to compete with startup.
 const FIRST_CYCLE_DELAY: Duration = Duration::from_secs(600);
-/// And up to this part of a cycle later. Targets that are begun together would ask metadata for their rows together, at every cycle.
+/// The first cycle is staggered by up to 1/N of the period. Otherwise targets that start together would scan the metadata together in every cycle.
 const FIRST_CYCLE_SPREAD: u32 = 5;
 
 impl ScrubState {
-    /// Whether a cycle is to begin: somebody wishes it, or it is time.
+    /// Returns whether a cycle should start, on request or on schedule.
     pub(super) fn is_due(&self, target: TargetId, requested: u64, cycle: Option<Duration>) -> bool {
         let is_time = |cycle: Duration| match self.ended {
             Some(_) => self.uptime_s >= self.started + cycle.as_secs(),
@@ -68,7 +66,7 @@ impl ScrubState {
         (self.phase, self.ended, self.completed_request) = (Phase::Idle, Some(self.uptime_s), self.request);
     }
 
-    /// Whether the cycle that runs was wished for.
+    /// Returns whether the running cycle was requested by an operator.
     pub(super) fn is_requested(&self) -> bool {
         self.phase != Phase::Idle && self.request > self.completed_request
     }
@@ -98,7 +96,7 @@ impl ScrubState {
         out
     }
 
-    /// `None` for what is no note of this version.
+    /// Returns `None` unless `bytes` is a valid checkpoint of this version.
     pub(super) fn from_bytes(bytes: &[u8]) -> Option<Self> {
         let (&VERSION, mut rest) = bytes.split_first()? else { return None };
         let mut number = || {
@@ -120,7 +118,7 @@ impl ScrubState {
     }
 }
 
-/// Multiples of the golden ratio lie evenly between whole numbers, however many there are.
+/// Uses multiples of the golden ratio, whose fractional parts are evenly spread for any number of targets.
 fn first_cycle_delay(target: TargetId, cycle: Duration) -> Duration {
     let share = target.0.wrapping_mul(0x9e37_79b9);
     FIRST_CYCLE_DELAY.min(cycle)

@@ -1,4 +1,4 @@
-//! Telling which copies a target holds, page by page: for who restores the metadata, without which nobody else knows.
+//! Lists a target's copies page by page, for restoring the metadata.
 
 use super::responses::{PendingResponse, StorageResponse};
 use crate::store::{Page, ShardKey, StoredCopy, Target};
@@ -6,10 +6,10 @@ use std::sync::Arc;
 use tenfour_rdma::Buffer;
 use tenfour_types::shard_service::{COPIES_MAX, Copies, CopyKey};
 
-/// Pages for one peer that wait for a disk; more are refused.
+/// Maximum number of pending page requests per peer.
 pub(super) const PAGES_MAX: usize = 64;
 
-/// Has a page of a target's copies looked up, which may take as long as the disk does.
+/// Looks up a page of copies in a background task, since the disk may be slow.
 pub(super) fn list_page(
     target: Arc<Target<Buffer>>,
     after: Option<CopyKey>,

@@ -1,17 +1,14 @@
-//! Old epoch_check of the cluster: which requests a node refuses because the map that they were made by is out of date.
+//! Rejects requests that were made with an outdated cluster map.
 //!
-//! Nothing here protects data. A shard is found by its name and digest, and what is committed by an old map is put right by the fences of
-//! the index groups. A refusal only saves work: a shard stored where its slot is no longer would be found, copied and forgotten
-//! by repair. So little is refused, and most epochs refuse nobody (a node went down or came back, a slot became whole, others' slots moved):
+//! This does not protect data: shards are found by name and digest, and the index groups' fences correct commits made with an old map. It only saves work, since repair would have to move a shard stored at a slot's former target. So few requests are rejected, and most epochs (a node went down or returned, a slot completed, other nodes' slots moved) reject none:
 //!
-//! - a *store*, when a slot has left its target since the sender's epoch, or the target was told to take nothing new;
-//! - a *fetch* of a shard that is there: never. One that is not there is told apart: missing, or gone with its slot since;
-//! - anything for a target that is not here, by a map older than this node's: another has taken its place.
+//! - a *store* is rejected if its target has lost a slot, or stopped accepting new shards, since the sender's epoch;
+//! - a *fetch* of an existing shard never is. For an absent one, the error distinguishes a missing shard from a moved slot;
+//! - any request for an unknown target is rejected if the sender's map is older than this node's, since the target was replaced.
 //!
-//! Invariant: nobody whose map is as new as this node's is refused as stale; so whoever is refused reads the map once and asks again.
+//! Invariant: a sender whose map is as new as this node's is never rejected as stale, so one map refresh and retry suffices.
 //!
-//! A target that the map calls out, or whose node it does, serves nobody, whatever its disk would say. One that is poisoned is written by
-//! nobody; what its disk still gives is verified like any other shard, and may be all that is left of one.
+//! A target that is out, or whose node is, serves no requests. A poisoned target accepts no writes; what can still be read from it is verified like any other shard, and may be the last copy.
 
 use parking_lot::RwLock;
 use std::collections::HashMap;
@@ -20,7 +17,7 @@ use tenfour_placement::{ClusterMap, NodeState, TargetState, diff};
 use tenfour_types::shard_service::ShardError;
 use tenfour_types::{Epoch, NodeId, TargetId};
 
-/// What the newest map that this node knows says of its targets.
+/// Checks requests against the newest map that this node knows.
 pub(crate) struct EpochCheck {
     node: NodeId,
     latest: RwLock<LatestMap>,
@@ -29,7 +26,7 @@ pub(crate) struct EpochCheck {
 #[derive(Default)]
 struct LatestMap {
     map: Arc<ClusterMap>,
-    /// The epoch by which a target had last lost a slot, or was told to take nothing new.
+    /// The epoch in which each target last lost a slot, or stopped accepting new shards.
     slot_lost_at: HashMap<TargetId, Epoch>,
 }
 
@@ -50,12 +47,12 @@ impl EpochCheck {
         }
     }
 
-    /// Whether a target may be asked for what it has.
+    /// Returns whether the target may serve reads.
     pub(super) fn serves(&self, target: TargetId) -> bool {
         !self.latest.read().is_out(self.node, target)
     }
 
-    /// What a sender of this epoch is told instead of an error: that its map is old, if that may be the reason.
+    /// Replaces `error` with `StaleEpoch` if the sender's outdated map may have caused it.
     pub(super) fn explain(&self, error: ShardError, target: TargetId, sender: Epoch) -> ShardError {
         let latest = self.latest.read();
         let is_stale = match error {
@@ -70,7 +67,7 @@ impl EpochCheck {
         self.latest.read().map.epoch
     }
 
-    /// Takes a newer map.
+    /// Applies a newer map; older ones are ignored.
     pub(crate) fn set_map(&self, map: &Arc<ClusterMap>) {
         if map.epoch <= self.epoch() {
             return;
@@ -85,8 +82,7 @@ impl EpochCheck {
         latest.map = Arc::clone(map);
     }
 
-    /// This node's targets that lost a slot, or the right to new shards, between two maps. A node that has just started knows of no map
-    /// before: slots that are not whole yet tell where they were.
+    /// Returns the local targets that lost a slot, or stopped accepting new shards, between two maps. After a restart there is no old map, so the sources of moving slots are used.
     fn targets_losing_slots(&self, old: &ClusterMap, new: &ClusterMap) -> Vec<TargetId> {
         let is_ours = |target: &TargetId| new.node_of(*target) == Some(self.node);
         let mut targets_losing_slots: Vec<TargetId> = match old.epoch {
@@ -123,7 +119,7 @@ mod tests {
 
     const OURS: TargetId = TargetId(1);
 
-    /// A cluster of so many nodes with a target each, of the same number.
+    /// A cluster in which each node has one target with the same id.
     fn cluster(nodes: u32) -> ClusterMap {
         let mut map = ClusterMap { epoch: Epoch(5), ..ClusterMap::default() };
         (1..=nodes).for_each(|id| join(&mut map, id));
@@ -155,7 +151,7 @@ mod tests {
             map.targets.get_mut(&TargetId(7)).unwrap().state = TargetState::Poisoned;
         });
         assert_eq!(epoch_check.admit(OURS, Epoch(5)), Ok(()), "others' troubles");
-        // As many nodes again take slots from everybody; a single one could do with those of the poisoned target.
+        // Doubling the cluster takes slots from every node; a single new node might take only the poisoned target's.
         advance_epoch(&epoch_check, &mut map, |map| {
             (15..=28).for_each(|id| join(map, id));
             map.groups = rebalance(&map.groups, map);
@@ -170,7 +166,7 @@ mod tests {
         assert_eq!(epoch_check.explain(ShardError::Damaged, OURS, Epoch(1)), ShardError::Damaged);
         epoch_check.set_map(&Arc::new(cluster(3)));
         assert_eq!(epoch_check.epoch(), Epoch(8), "an older map is ignored");
-        // Restarted, it finds in the map what is still moving.
+        // After a restart, moving slots are found in the map.
         let restarted = EpochCheck::new(NodeId(1));
         restarted.set_map(&Arc::new(map));
         assert_eq!(restarted.admit(OURS, Epoch(7)), Err(ShardError::StaleEpoch));

@@ -1,4 +1,4 @@
-//! Listening, and who gets in: a peer that proved the cluster key, names this cluster and this node, and for whom there is memory.
+//! Accepts connections from peers that prove the cluster key and name this cluster and node, if memory is available.
 
 use super::NodeState;
 use super::session::{Session, wait_for_stop};
@@ -15,10 +15,10 @@ use tenfour_types::{Epoch, Remote, Wire};
 use tokio::sync::watch;
 use tokio::task::{JoinHandle, JoinSet};
 
-/// Connections of one endpoint at once: all gateways, and while much is repaired most other nodes.
+/// Maximum number of connections per endpoint: all gateways and, during a large repair, most other nodes.
 const CONNECTIONS_MAX: usize = 2048;
 
-/// Refuses what cannot work.
+/// Validates the configuration.
 pub(crate) fn check(config: &NodeConfig) -> Result<(), StartError> {
     let mut ids: Vec<_> = config.targets.iter().map(|target| target.id).collect();
     ids.sort_unstable();
@@ -49,13 +49,13 @@ pub(crate) fn check(config: &NodeConfig) -> Result<(), StartError> {
     Ok(())
 }
 
-/// Length of the first message to a peer that is granted so many slots, at most.
+/// Returns the maximum size of the first message to a peer with this many slots.
 fn slots_message_bytes(slots: u16) -> usize {
     let widest = Remote { address: u64::MAX, bytes: u32::MAX, key: u64::MAX };
     FromNode::Slots { slots: vec![widest; usize::from(slots)], epoch: Epoch(u64::MAX) }.to_bytes().len()
 }
 
-/// The listeners and everything that came of them.
+/// The listeners and their sessions.
 pub(crate) struct Listeners {
     pub(crate) endpoints: Vec<Endpoint>,
     tasks: Vec<JoinHandle<()>>,
@@ -85,7 +85,7 @@ impl Listeners {
         Ok(listening)
     }
 
-    /// Ends the listeners and their connections.
+    /// Stops the listeners and closes their connections.
     pub(crate) async fn stop(self) {
         self.stop.send_replace(true);
         for task in self.tasks {
@@ -132,7 +132,7 @@ async fn accept_all(
     while sessions.join_next().await.is_some() {}
 }
 
-/// Lets a peer in, or not, and serves it to its end.
+/// Admits or rejects a peer, and runs its session.
 async fn serve(
     inner: Arc<NodeState>,
     staging: Staging,
@@ -202,7 +202,7 @@ mod tests {
             let options =
                 ConnectOptions { private_data: hello.to_bytes(), deadline: Duration::from_secs(30) };
             let connection = client.connect(&at, options).await.unwrap();
-            // Who would not wait for memory has answered by then.
+            // A node that did not wait for memory would have responded by now.
             tokio::time::sleep(Duration::from_millis(100)).await;
             drop(in_use);
             let received = connection.recv().await;

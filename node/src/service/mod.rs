@@ -1,7 +1,6 @@
-//! The shard service: what gateways and repairing nodes speak to (`tenfour_types::shard_service`).
+//! The shard service, which gateways and repairing nodes use (`tenfour_types::shard_service`).
 //!
-//! One task for each connection; the disks' threads answer into its queue. Staging memory is divided among the peers when they
-//! connect. Invariant: whatever a peer sends, or however it dies, its slots go back to the pool, and nobody else notices.
+//! Each connection has one task, to whose queue the disk threads send their results. Staging memory is divided among peers as they connect. Invariant: whatever a peer sends, and however it fails, its slots return to the pool and other peers are unaffected.
 
 mod copies;
 mod epoch_check;
@@ -36,19 +35,18 @@ pub(crate) struct NodeState {
     /// The state of the targets that are not open.
     pub(crate) disk_states: watch::Sender<DiskStates>,
     pub(crate) epoch_check: EpochCheck,
-    /// Who computes shards for other nodes, while this one repairs.
+    /// Reconstructs shards for other nodes, while repair is running.
     helper: RwLock<Weak<Helper>>,
     /// The topology that the metadata service reported last.
     topology: RwLock<Option<Arc<Topology>>>,
     cluster: ClusterId,
     node: NodeId,
     slots_per_peer: u16,
-    /// Nobody is served but who restores the metadata.
+    /// Serve only metadata restores.
     backups_only: bool,
 }
 
 impl NodeState {
-    /// With no target yet.
     pub(crate) fn new(config: &NodeConfig) -> Self {
         let configured = config.targets.iter().map(|target| TargetStatus {
             target: target.id,
@@ -76,7 +74,7 @@ impl NodeState {
         }
     }
 
-    /// From now on the target is served.
+    /// Starts serving a target.
     pub(crate) fn add_target(&self, target: Target<Buffer>) {
         let id = target.id();
         self.targets.send_modify(|targets| drop(targets.insert(id, Arc::new(target))));
@@ -85,16 +83,15 @@ impl NodeState {
 
     /// Resolves when a target is open.
     pub(crate) async fn wait_for_any_target(&self) {
-        // It is held here, so that the wait ends with a target and nothing else.
+        // Cannot fail: `self` holds the sender.
         let _ = self.targets.subscribe().wait_for(|targets| !targets.is_empty()).await;
     }
 
-    /// The open targets, as they come.
+    /// Watches the set of open targets.
     pub(crate) fn watch_targets(&self) -> watch::Receiver<Targets> {
         self.targets.subscribe()
     }
 
-    /// The open targets.
     pub(crate) fn targets(&self) -> Targets {
         self.targets.borrow().clone()
     }
@@ -103,7 +100,7 @@ impl NodeState {
         self.targets.borrow().get(&id).cloned()
     }
 
-    /// From now on shards are computed for other nodes, for as long as the helper is there.
+    /// Enables reconstruction for other nodes, for as long as `helper` lives.
     pub(crate) fn set_helper(&self, helper: &Arc<Helper>) {
         *self.helper.write() = Arc::downgrade(helper);
     }
@@ -127,7 +124,7 @@ impl NodeState {
         self.helper.read().upgrade()
     }
 
-    /// What is said of a target that is not open: of one that may be in a moment, that it be asked again.
+    /// Returns the error for a target that is not open; retryable if it is still opening.
     fn unavailable_error(&self, id: TargetId) -> ShardError {
         match self.disk_states.borrow().get(&id) {
             Some(DiskState::Opening(_)) => ShardError::Overloaded,

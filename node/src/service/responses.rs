@@ -1,4 +1,4 @@
-//! What the storage threads of the targets, and who computes, answer to a connection.
+//! Results that storage threads and the reconstruction helper send back to a connection.
 
 use crate::store::{Fetched, StoreOutcome};
 use tenfour_rdma::{Buffer, Remote};
@@ -6,7 +6,6 @@ use tenfour_types::Epoch;
 use tenfour_types::shard_service::{Copies, ShardError, ShardRef};
 use tokio::sync::mpsc;
 
-/// What was answered.
 pub(super) enum StorageResponse {
     Stored {
         slot: u16,
@@ -30,11 +29,11 @@ pub(super) enum StorageResponse {
         request: u32,
         result: Result<Copies, ShardError>,
     },
-    /// The storage thread that had a job of this peer is gone, and the job with it.
+    /// The storage thread exited and dropped a job of this peer.
     JobDropped,
 }
 
-/// An answer that a storage thread owes; dropped unsent, it says so.
+/// A response that a storage thread must send. Dropping it unsent reports `JobDropped`.
 pub(super) struct PendingResponse(Option<mpsc::UnboundedSender<StorageResponse>>);
 
 impl PendingResponse {
@@ -44,7 +43,7 @@ impl PendingResponse {
 
     pub(super) fn send(mut self, response: StorageResponse) {
         if let Some(responses) = self.0.take() {
-            // An error: the session has ended, and nobody waits.
+            // Fails only if the session has ended.
             drop(responses.send(response));
         }
     }
@@ -58,7 +57,7 @@ impl Drop for PendingResponse {
     }
 }
 
-/// A fetch as it was asked for.
+/// The parameters of a fetch request.
 #[derive(Clone, Copy)]
 pub(super) struct Fetch {
     pub(super) request: u32,
@@ -66,7 +65,7 @@ pub(super) struct Fetch {
     pub(super) offset: u32,
     pub(super) bytes: u32,
     pub(super) into: Remote,
-    /// The epoch of the sender's map, if it said.
+    /// The epoch of the sender's map, if it sent one.
     pub(super) epoch: Option<Epoch>,
     /// Whether the sender verifies the blocks, so that the node need not.
     pub(super) unverified: bool,

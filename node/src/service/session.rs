@@ -1,10 +1,8 @@
-//! One connection, from its slots to its end.
+//! One peer connection, from granting its slots until it closes.
 //!
-//! A single task owns everything: it takes what the peer sends and what the disks answer, one after the other, and never waits for
-//! a disk. A slot goes round: granted → written by the peer → sealed (nobody else can change it now) → verified → handed to the
-//! target's thread in place → answered together with its next grant. Bytes are copied nowhere.
+//! A single task owns all state. It handles peer messages and storage responses in sequence, and never waits for a disk. Each slot cycles: granted → written by the peer → sealed (the peer can no longer change it) → verified → passed in place to the target's thread → acknowledged together with its next grant. No data is copied.
 //!
-//! Invariant: a `Stored` with success is sent only with the [`Durable`] that the target's group commit made.
+//! Invariant: a successful `Stored` is sent only with the [`Durable`] from the target's group commit.
 
 mod compute;
 
@@ -29,15 +27,15 @@ use tenfour_types::record::{RECORD_BYTES_MAX, TABLE_OFFSET};
 use tenfour_types::shard_service::{FromNode, ShardError, ShardRef, TOPOLOGY_CHUNK_BYTES, ToNode};
 use tokio::sync::{mpsc, watch};
 
-/// Fetches of one peer that wait for memory or for the disk; more are refused.
+/// Maximum number of fetches per peer that are waiting for memory or disk. Further ones are rejected.
 const FETCHES_MAX: usize = 256;
-/// Verify requests of one peer at once; more are refused.
+/// Maximum number of concurrent verify requests per peer. Further ones are rejected.
 const VERIFIES_MAX: usize = 4;
-/// Shards of one verify request (as the protocol says).
+/// Maximum number of shards per verify request, as set by the protocol.
 const VERIFY_SHARDS_MAX: usize = 256;
-/// Completions kept instead of awaited: the peer's next message tells the same for less.
+/// Maximum number of completions held instead of awaited. The peer's next message confirms them more cheaply.
 const DEFERRED_COMPLETIONS_MAX: usize = 16;
-/// The bytes of a fetch whose completion may be kept: its memory is kept with it.
+/// Largest fetch whose completion may be deferred, since that also holds its buffer.
 const DEFERRED_BYTES_MAX: usize = 64 << 10;
 
 struct PendingVerify {
@@ -55,18 +53,18 @@ pub(super) struct Session {
     slots: Vec<Option<Grant<Open>>>,
     response_tx: mpsc::UnboundedSender<StorageResponse>,
     response_rx: mpsc::UnboundedReceiver<StorageResponse>,
-    /// Waiting for memory, in order; the first one's lease is under way.
+    /// Fetches waiting for memory, in order. `lease` is for the first one.
     waiting: VecDeque<Fetch>,
     lease: Option<LeaseFuture>,
     fetching: usize,
     listing: usize,
     verifying: HashMap<u32, PendingVerify>,
     deferred: VecDeque<Completion<()>>,
-    /// A node that repairs: what clients ask for is read first.
+    /// The peer is a repairing node, whose reads have lower priority than clients'.
     is_background: bool,
 }
 
-/// Why a session ends.
+/// Errors that end a session.
 #[derive(Debug, thiserror::Error)]
 enum SessionError {
     #[error("protocol violation by the peer: {0}")]
@@ -82,14 +80,14 @@ enum SessionError {
 }
 
 impl Session {
-    /// `is_background`: the peer is a node that repairs.
+    /// `is_background` is set if the peer is a repairing node.
     pub(super) fn new(
         inner: Arc<NodeState>,
         connection: Connection,
         reserved: SlotReservation,
         is_background: bool,
     ) -> Self {
-        // Unbounded, but each entry answers a slot, a fetch or a verified shard, all of which are bounded.
+        // The channel is unbounded, but each entry belongs to a slot, a fetch or a verified shard, all of which are limited.
         let (response_tx, response_rx) = mpsc::unbounded_channel();
         Self {
             inner,
@@ -109,7 +107,7 @@ impl Session {
         }
     }
 
-    /// Serves the peer until it goes, breaks the protocol, or the node stops; `memory` is that of its slots.
+    /// Serves the peer until it disconnects or violates the protocol, or the node stops. `memory` backs its slots.
     pub(super) async fn run(mut self, memory: Vec<Buffer>, mut stopped: watch::Receiver<bool>) {
         let result = match self.grant_slots(memory).await {
             Ok(()) => self.serve(&mut stopped).await,
@@ -147,7 +145,7 @@ impl Session {
         }
     }
 
-    /// Grants the peer its slots and tells it where they are.
+    /// Grants the peer its slots and sends it their addresses.
     async fn grant_slots(&mut self, memory: Vec<Buffer>) -> Result<(), SessionError> {
         for buffer in memory {
             let grant = self.grant(buffer)?;
@@ -158,7 +156,7 @@ impl Session {
     }
 
     fn grant(&self, mut buffer: Buffer) -> Result<Grant<Open>, SessionError> {
-        // What an earlier record left must not pass for one that a peer claims to have written.
+        // Clear the header, so that a stale record is not mistaken for one that the peer claims to have written.
         if let Some(head) = buffer.get_mut(..TABLE_OFFSET) {
             head.fill(0);
         }
@@ -166,7 +164,7 @@ impl Session {
         Ok(granted.map_err(|rejected| rejected.error)?)
     }
 
-    /// A record is in a slot: revoke, verify, hand over.
+    /// Handles a record written to a slot: revokes the grant, verifies the record and passes it to the target.
     async fn on_record(&mut self, value: u32, bytes: u32) -> Result<(), SessionError> {
         let slot = u16::try_from(value).map_err(|_| SessionError::Protocol("no such slot"))?;
         let grant = self.slots.get_mut(usize::from(slot)).and_then(Option::take);
@@ -214,7 +212,7 @@ impl Session {
         PendingResponse::new(&self.response_tx)
     }
 
-    /// Answers a store, with the slot's next grant.
+    /// Responds to a store, and includes the slot's next grant.
     async fn on_stored(
         &mut self,
         slot: u16,
@@ -299,7 +297,7 @@ impl Session {
         Ok(())
     }
 
-    /// Queues up for the memory of the first fetch that waits.
+    /// Requests memory for the first waiting fetch.
     fn wait_for_memory(&mut self) {
         if let (None, Some(first)) = (&self.lease, self.waiting.front()) {
             self.deferred.clear();
@@ -347,7 +345,7 @@ impl Session {
         }
     }
 
-    /// WRITEs what was asked for to the peer, then tells it.
+    /// WRITEs the fetched bytes to the peer, then sends `Fetched`.
     async fn send_shard(
         &mut self,
         request: u32,
@@ -444,6 +442,6 @@ async fn next_lease(lease: &mut Option<LeaseFuture>) -> Result<Buffer, LeaseErro
 }
 
 pub(super) async fn wait_for_stop(stopped: &mut watch::Receiver<bool>) {
-    // An error: the node is gone, which is as good as being told.
+    // An error means that the node was dropped, which also counts as a stop.
     drop(stopped.wait_for(|stopped| *stopped).await);
 }

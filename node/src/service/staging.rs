@@ -1,4 +1,4 @@
-//! The registered memory, divided among the peers.
+//! Divides the registered staging memory among peers.
 
 use crate::store::fetch_buffer_bytes;
 use std::sync::Arc;
@@ -7,11 +7,10 @@ use tenfour_rdma::{Buffer, Domain, LeaseError, Pool};
 use tenfour_types::limits::SHARD_BYTES_MAX;
 use tenfour_types::record::RECORD_BYTES_MAX;
 
-/// The least registered memory: a slot, and a fetch of the largest shard.
+/// Minimum size of the registered memory: enough for a slot and a fetch of the largest shard.
 pub const STAGING_BYTES_MIN: usize = 4 * (RECORD_BYTES_MAX + fetch_buffer_bytes(SHARD_BYTES_MAX));
 
-/// The registered memory, and how many more staging slots it has room for. The last quarter of them goes to as many peers, so that far more
-/// are let in than get all that they may have.
+/// The registered memory and its number of free staging slots. The last quarter is handed out one slot per peer, so that many more peers can connect than can get their full allowance.
 #[derive(Clone)]
 pub(super) struct Staging {
     pub(super) domain: Domain,
@@ -25,7 +24,7 @@ impl Staging {
         Self { domain, free_slots: Arc::new(AtomicUsize::new(slots)), single_slot_threshold: slots / 4 }
     }
 
-    /// Reserves memory for at most `most` slots; for none only who wants none.
+    /// Reserves up to `max_slots` slots, and at least one unless `max_slots` is zero. Returns `None` if none is free.
     pub(super) fn reserve(&self, max_slots: u16) -> Option<SlotReservation> {
         let mut slots = 0;
         let taken = self.free_slots.fetch_update(Ordering::AcqRel, Ordering::Acquire, |free_slots| {
@@ -36,15 +35,14 @@ impl Staging {
     }
 }
 
-/// A peer's share of the staging memory; given back when dropped.
+/// A peer's share of the staging memory, released on drop.
 pub(super) struct SlotReservation {
     staging: Staging,
     slots: usize,
 }
 
 impl SlotReservation {
-    /// The memory of the slots, as far as there is some now. That of the first one is waited for: a peer gets no more as long as its connection
-    /// lasts, and without any it could store nothing.
+    /// Leases as many slot buffers as are available now. Waits for the first one: a peer gets no more for the life of its connection, and could store nothing without any.
     pub(super) async fn memory(&self, pool: &Pool) -> Result<Vec<Buffer>, LeaseError> {
         let mut memory = Vec::with_capacity(self.slots);
         if self.slots > 0 {

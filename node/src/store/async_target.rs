@@ -1,6 +1,6 @@
-//! A target asked from a task: the jobs of its storage threads, waited for, and looks into its index and folder, which may wait for the disk.
+//! Async wrappers for a target: jobs on its storage threads, and blocking access to its index and directory.
 //!
-//! Invariant: a job that nobody answers, since its thread is gone, was not done.
+//! Invariant: a job that gets no response because its thread is gone was not executed.
 
 use super::appender::commit::{Durable, StoreOutcome};
 use super::reader::{FetchRange, Fetched};
@@ -13,12 +13,11 @@ use tenfour_types::shard_service::ShardError;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-/// Who waits for a disk looks so often, in the time that it may take for one thing, whether it hangs.
+/// Number of checks for a stalled disk per stall timeout.
 const POLLS_PER_TIMEOUT: u32 = 8;
 
 impl<M: RecordMemory> Target<M> {
-    /// The answer to what is asked, unless the disk has been at one thing for so long: then [`ShardError::Overloaded`], and what it was told before that
-    /// may yet be done.
+    /// Awaits `operation`, but returns [`ShardError::Overloaded`] once the disk has spent `stall_timeout` on a single I/O. Jobs that were already submitted may still complete.
     pub async fn with_stall_timeout<T>(
         &self,
         stall_timeout: Duration,
@@ -33,15 +32,15 @@ impl<M: RecordMemory> Target<M> {
         Err(ShardError::Overloaded)
     }
 
-    /// [`Target::store`], until the record is durable.
+    /// Calls [`Target::store`] and waits until the record is durable.
     pub async fn store_async(&self, record: Verified<M>) -> Result<Durable, ShardError> {
         let (sender, receiver) = oneshot::channel();
-        // An error in sending: whoever asked has gone.
+        // A send error means that the caller has gone away.
         self.store(record, Box::new(|StoreOutcome { result, .. }| drop(sender.send(result))));
         receiver.await.unwrap_or(Err(ShardError::TargetOut))
     }
 
-    /// [`Target::fetch_with`], until the blocks are there.
+    /// Calls [`Target::fetch_with`] and waits for the blocks.
     pub async fn fetch_async(
         &self,
         options: ReadOptions,
@@ -55,7 +54,7 @@ impl<M: RecordMemory> Target<M> {
         receiver.await.unwrap_or(Err(ShardError::TargetOut))
     }
 
-    /// [`Target::verify`], until the copy was read.
+    /// Calls [`Target::verify`] and waits for the result.
     pub async fn verify_async(&self, key: ShardKey) -> Result<(), ShardError> {
         let (sender, receiver) = oneshot::channel();
         self.verify(
@@ -67,14 +66,14 @@ impl<M: RecordMemory> Target<M> {
         receiver.await.unwrap_or(Err(ShardError::TargetOut))
     }
 
-    /// [`Target::delete`], until the copies are buried.
+    /// Calls [`Target::delete`] and waits until the tombstones are durable.
     pub async fn delete_async(&self, keys: Vec<ShardKey>) -> Result<Durable, ShardError> {
         let (sender, receiver) = oneshot::channel();
         self.delete(keys, Box::new(|result| drop(sender.send(result))));
         receiver.await.unwrap_or(Err(ShardError::TargetOut))
     }
 
-    /// Asks what may wait for the disk, on a thread that is there for that.
+    /// Runs an operation that may block on the disk in the blocking thread pool.
     pub async fn run_blocking<T: Send + 'static>(
         self: &Arc<Self>,
         operation: impl FnOnce(&Self) -> T + Send + 'static,

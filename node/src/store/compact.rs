@@ -1,13 +1,10 @@
-//! The thread that makes space: it empties segments in which little lives, so that they can be used again.
+//! The compactor thread: empties segments with little live data, so that they can be reused.
 //!
-//! Which segments, `space` says, and only when fewer are in use afterwards: so it comes to an end by itself. What lives in one is read,
-//! verified, and appended again (`moves`); tombstones that still bury something move along, the others are dropped. It reads and writes
-//! no faster than it is told to, but where the target is about to be full.
+//! `space` selects victims only if fewer segments will be in use afterwards, so compaction terminates. Live records are read, verified and appended again (`moves`); tombstones that are still needed move too, and the rest are dropped. I/O is rate-limited unless the target is nearly full.
 //!
-//! While the index lacks what segments hold, nothing can be said of them: they are read into it instead (`backfill`).
+//! While the index is incomplete, liveness is unknown, so the thread scans segments into the index instead (`backfill`).
 //!
-//! Invariant: a segment that could not be emptied is not tried again before less lives in it, or half of the segments have begun another
-//! life: about half of what its tombstones bury is gone then.
+//! Invariant: a segment that could not be emptied is not retried until it has fewer live records, or half of the segments have been reused, by which time about half of its tombstones are obsolete.
 
 mod backfill;
 
@@ -27,35 +24,34 @@ use std::time::{Duration, Instant};
 use tenfour_types::record::record_bytes;
 use tenfour_types::shard_service::ShardError;
 
-/// How often it looks for work.
+/// Interval between checks for work.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 pub(super) struct Compactor<D: Disk, M> {
     shared: Arc<Shared<D>>,
     engine: D::Engine,
     queue: Arc<Queue<AppendJob<M>>>,
-    /// Lives of segments that were tried.
+    /// Incomplete compaction attempts, by segment generation.
     attempts: HashMap<u64, Attempt>,
-    /// Copies that are yet to be buried, of what was moved before something went wrong: a rebuilt index would list them again once their successors
-    /// are gone. Those that the segment itself buries are none of them: they are found there again.
+    /// Tombstones still to be written for records that moved before an error. Without them, a rebuilt index would resurrect the old copies once the new ones are deleted. The victim's own tombstones are not included, since the next scan finds them again.
     pending_tombstones: Vec<Tombstone>,
 }
 
 struct Attempt {
-    /// Records that were left.
+    /// Number of live records that remained.
     records: u64,
-    /// The order of the life with whose beginning it is tried again in any case.
+    /// The segment order after which the attempt is repeated regardless.
     retry_at_order: u64,
 }
 
-/// What of a segment has to be appended again.
+/// The contents of a segment that must be appended again.
 #[derive(Default)]
 struct LiveContents {
     records: Vec<(ShardKey, IndexRow)>,
     tombstones: Vec<Tombstone>,
 }
 
-/// What tells a buried copy from all others.
+/// Uniquely identifies the copy that a tombstone deletes.
 fn tombstone_id(tombstone: &Tombstone) -> (u64, u64) {
     (tombstone.generation, tombstone.sequence)
 }
@@ -87,7 +83,7 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
         }
     }
 
-    /// Waits a moment; false when the target ends.
+    /// Waits for the next poll. Returns false if the target is stopping or poisoned.
     fn wait(&self) -> bool {
         let mut state = self.shared.space.lock();
         if !state.stopping && state.gap.is_none() {
@@ -111,7 +107,7 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
     fn compact_segment(&mut self, header: &SegmentHeader) -> Result<(), ShardError> {
         let LiveContents { records, mut tombstones } = self.scan_segment(header)?;
         let usable = self.shared.space.segment_bytes - FIRST_RECORD;
-        // Where they would fill half a segment again, they wait until some of them are needed no more.
+        // If the tombstones alone would fill half a segment, wait until some become obsolete.
         if tombstones.len().div_ceil(TOMBSTONES_MAX) * BLOCK_BYTES <= usable as usize / 2 {
             let found: HashSet<(u64, u64)> = tombstones.iter().map(tombstone_id).collect();
             {
@@ -142,7 +138,7 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
         Ok(())
     }
 
-    /// Appends the records again, and buries their old copies with the others: what is left to be buried stays there after an error.
+    /// Appends the records again, and writes `tombstones` along with those for the old copies. After an error, `tombstones` holds the unwritten ones.
     fn move_out(
         &mut self,
         header: &SegmentHeader,
@@ -176,7 +172,7 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
         Ok(())
     }
 
-    /// What its segment buried is buried by others now.
+    /// Clears the segment's tombstone references, now that its tombstones have been rewritten elsewhere.
     fn forget_tombstones(&self, header: &SegmentHeader) {
         let mut state = self.shared.space.lock();
         state.clear_tombstone_refs(header);
@@ -184,7 +180,7 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
         self.shared.space.work.notify_one();
     }
 
-    /// Reads the heads of a segment's records.
+    /// Scans a segment's record headers for live records and needed tombstones.
     fn scan_segment(&mut self, header: &SegmentHeader) -> Result<LiveContents, ShardError> {
         let generations = self.shared.space.lock().generations.clone();
         let (file, generation) = self.shared.open_segment(header.number).map_err(|_| ShardError::Disk)?;
@@ -216,7 +212,7 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
         Ok(live)
     }
 
-    /// A whole good record; one that is damaged or cannot be read stays, for repair to rebuild it.
+    /// Reads and verifies a record. A damaged or unreadable one stays in place, marked for repair.
     fn read_record(&mut self, header: &SegmentHeader, key: ShardKey, row: IndexRow) -> Option<MovedRecord> {
         let bytes = record_bytes(row.payload_bytes as usize);
         let (file, _) = self.shared.open_segment(header.number).ok()?;

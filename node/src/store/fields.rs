@@ -1,6 +1,6 @@
-//! Reading the formats on a disk, field by field.
+//! A field-by-field reader for on-disk formats.
 
-/// Fixed-layout fields, read off a slice and never past its end.
+/// Reads fixed-layout fields from a slice, with bounds checks.
 pub(super) struct Fields<'a>(pub(super) &'a [u8]);
 
 impl Fields<'_> {

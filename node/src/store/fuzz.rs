@@ -1,9 +1,6 @@
-//! What must hold of any bytes on a disk or in a staging slot: the fuzz targets of this crate, which plain tests replay over
-//! `fuzz/corpus`.
+//! This crate's fuzz targets, for arbitrary bytes on a disk or in a staging slot. Ordinary tests replay them over `fuzz/corpus`.
 //!
-//! Each function takes any bytes, panics where a promise is broken, and returns whether they were what it decodes. Where a checksum
-//! would keep everything out, the bytes are also tried with good ones: nobody outside should be able to make them, but a bug of ours
-//! can.
+//! Each function accepts any input, panics if an invariant is violated, and returns whether the input decoded. Where a checksum would reject nearly all inputs, they are also tried with corrected checksums: outsiders should not be able to produce these, but our own bugs can.
 
 use super::index::{Checkpoint, IndexRow, SegmentSummary};
 use super::record::{TOMBSTONES_MAX, Verified, read_tombstones, write_tombstones};
@@ -16,13 +13,13 @@ use tenfour_erasure::crc64;
 use tenfour_types::limits::CRC_BLOCK_BYTES;
 use tenfour_types::record::{STAMP_BYTES, ShardHeader, TABLE_OFFSET, header_bytes, shard_digest};
 
-/// The life of the segment that is scanned: what a stamp must name.
+/// The scanned segment's generation, which record stamps must match.
 const GENERATION: u64 = 0x1122_3344_5566_7788;
-/// Bytes of each block of a scanned segment that the input gives; the others are zero, so that an input holds many blocks.
+/// Input bytes per block of a scanned segment. The rest of each block is zero, so that one input covers many blocks.
 const INPUT_BYTES_PER_BLOCK: usize = 192;
 const BLOCKS_MAX: usize = 64;
 
-/// One copy of a superblock, as it is and with a good checksum.
+/// Fuzzes one copy of a superblock, unchanged and with a corrected checksum.
 pub fn superblock(bytes: &[u8]) -> bool {
     let read = |bytes: &[u8]| {
         Superblock::from_bytes(bytes).ok().flatten().is_some_and(|read| {
@@ -33,7 +30,7 @@ pub fn superblock(bytes: &[u8]) -> bool {
     read(&with_block_crcs(bytes, &[0])) | read(bytes)
 }
 
-/// One copy of a segment's header, and the name of its file.
+/// Fuzzes one copy of a segment header, and segment file names.
 pub fn segment(bytes: &[u8]) -> bool {
     let read = |bytes: &[u8]| {
         SegmentHeader::from_bytes(bytes).is_some_and(|read| {
@@ -49,7 +46,7 @@ pub fn segment(bytes: &[u8]) -> bool {
     read(&with_block_crcs(bytes, &[0])) | read(bytes) | name.is_some()
 }
 
-/// Rows of the index.
+/// Fuzzes the index's row formats.
 pub fn index(bytes: &[u8]) -> bool {
     let row = IndexRow::from_bytes(bytes);
     assert!(row.is_none_or(|row| IndexRow::from_bytes(&row.to_bytes()) == Some(row)));
@@ -64,7 +61,7 @@ pub fn index(bytes: &[u8]) -> bool {
     row.is_some() | checkpoint.is_some() | summary.is_some()
 }
 
-/// What arrives in a staging slot: a record, verified before anything else is done with it.
+/// Fuzzes the verification of a record in a staging slot, which precedes any other use of it.
 pub fn record(bytes: &[u8]) -> bool {
     let verified = |bytes: &[u8]| {
         let known = ShardHeader::read(bytes, crc64).ok();
@@ -99,7 +96,7 @@ fn assert_header_round_trips(header: &ShardHeader, bytes: &[u8]) {
     assert_eq!(header.read_table(&again), Ok(sums));
 }
 
-/// A segment, of whose blocks the bytes give the beginnings: as they are, and with good checksums.
+/// Fuzzes the segment scanner. The input supplies the start of each block, unchanged and with corrected checksums.
 pub fn scan(bytes: &[u8]) -> bool {
     let blocks = |trust: Option<Trust>| {
         let mut file = vec![0; FIRST_RECORD as usize];
@@ -113,14 +110,14 @@ pub fn scan(bytes: &[u8]) -> bool {
     let found = [None, Some(Trust::Table), Some(Trust::Payload)].map(|trust| {
         let file = blocks(trust);
         let whole = scan_and_check(&file, true);
-        // Without looking at payloads, what is torn counts as a record.
+        // Without payload verification, torn records count as intact.
         assert!(scan_and_check(&file, false).iter().all(|found| !matches!(found.entry, Entry::Torn(_))));
         whole.len()
     });
     found != [0; 3]
 }
 
-/// What a scan finds in a segment that holds these bytes; checks that it makes sense.
+/// Scans a segment with these contents, checks the scanner's invariants, and returns the records.
 fn scan_and_check(file: &[u8], verify_payloads: bool) -> Vec<ScannedRecord> {
     let disk = FaultyDisk::new(Path::new("/nowhere"));
     let Ok(handle) = disk.create("segment") else { return Vec::new() };
@@ -168,7 +165,7 @@ fn check_entry(found: &ScannedRecord, file: &[u8], verify_payloads: bool) {
     }
 }
 
-/// The CRC-64s at the end of the 64-byte blocks that begin there.
+/// Corrects the trailing CRC-64 of the 64-byte blocks at the given offsets.
 fn with_block_crcs(bytes: &[u8], blocks: &[usize]) -> Vec<u8> {
     let mut bytes = bytes.to_vec();
     for start in blocks {
@@ -179,14 +176,14 @@ fn with_block_crcs(bytes: &[u8], blocks: &[usize]) -> Vec<u8> {
     bytes
 }
 
-/// What the digest of a record is rebuilt from.
+/// The source from which a record's digest is recomputed.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Trust {
     Table,
     Payload,
 }
 
-/// A record whose stamp, header, digest and tombstones, and table if that is not trusted, carry the checksums of what is there.
+/// Corrects the checksums of a record's stamp, header, digest and tombstones, and also its block table unless that is trusted.
 fn with_good_checksums(bytes: &[u8], trust: Trust) -> Vec<u8> {
     let mut record = with_block_crcs(bytes, &[0, STAMP_BYTES]);
     if record.get(64..72) == Some(b"10-4gone") {
@@ -333,7 +330,7 @@ mod tests {
         let input = |blocks: &[Vec<u8>]| -> Vec<u8> {
             blocks.iter().flat_map(|block| block.get(..INPUT_BYTES_PER_BLOCK).unwrap()).copied().collect()
         };
-        // One block more than what is to be found: the last one lies beyond the segment's end.
+        // Add one extra block, since the last one lies beyond the segment's end.
         let (empty_block, last) = (vec![0; BLOCK_BYTES], shard(1, 0, 90));
         let two = [shard(0, 0, 3), shard(13, 0, 4), last.clone()];
         let mixed = [

@@ -1,13 +1,11 @@
-//! Which segments have begun another life lately: a start reads the headers of these, and of all others what the last checkpoint says of them.
+//! A journal of recently started segment generations. Startup reads only these segments' headers, and takes all others from the last checkpoint.
 //!
 //! ```text
-//!     0  a ring of 1024 headers, 64 bytes each, as they stand in the segments: that of order N at place N % 1024; zeros where none was yet
-//! 65536  the same again
+//!     0  a ring of 1024 segment headers, 64 bytes each: order N is at position N % 1024; unused entries are zero
+//! 65536  a second copy
 //! ```
 //!
-//! Each life is noted here, durably, before its segment's header is written. Invariant: while the file is there, no life begins that is not in it;
-//! and a file that is made anew begins with the newest life. So whoever finds in it the last life that a checkpoint knows, and all orders from there
-//! on, knows all that have begun since.
+//! Each generation is recorded here durably before its segment header is written. Invariant: while the file exists, every new generation is recorded in it, and a recreated file starts with the newest generation. So if it contains a checkpoint's last generation and all later orders, it lists every generation started since.
 
 use super::errors::is_out_of_descriptors;
 use super::segment::SegmentHeader;
@@ -18,7 +16,7 @@ use std::io::{self, ErrorKind};
 const FILE: &str = "lives";
 const HEADER_BYTES: usize = 64;
 const HEADERS_PER_BLOCK: usize = BLOCK_BYTES / HEADER_BYTES;
-/// Many times what begins between two checkpoints.
+/// Many times the number of generations that start between two checkpoints.
 const RING_ENTRIES: usize = 1024;
 const RING_BYTES: usize = RING_ENTRIES * HEADER_BYTES;
 const COPIES: usize = 2;
@@ -29,7 +27,7 @@ pub(super) struct GenerationJournal<F> {
 }
 
 impl<F> GenerationJournal<F> {
-    /// What is there; `None` when it is missing, damaged, or another target's.
+    /// Reads the journal. Returns `None` if it is missing, damaged, or belongs to another target.
     pub(super) fn read<D: Disk<File = F>>(disk: &D, target_generation: u64) -> io::Result<Option<Self>> {
         match try_read(disk, target_generation) {
             Err(error) if is_out_of_descriptors(&error) => Err(error),
@@ -37,7 +35,7 @@ impl<F> GenerationJournal<F> {
         }
     }
 
-    /// Opens it to be written, or makes it anew if it does not have the newest life. After an error there is none.
+    /// Opens the journal for writing, recreating it if it lacks the `newest` generation. If that fails, the file is removed.
     pub(super) fn open<D: Disk<File = F>>(
         disk: &D,
         engine: &mut D::Engine,
@@ -63,7 +61,7 @@ impl<F> GenerationJournal<F> {
         Ok(journal)
     }
 
-    /// Notes durably that a life begins.
+    /// Durably records the start of a generation.
     pub(super) fn record<E: Engine<File = F>>(
         &mut self,
         engine: &mut E,
@@ -86,7 +84,7 @@ impl<F> GenerationJournal<F> {
         engine.flush(&self.file)
     }
 
-    /// The segments in which a life of this order or a later one may have begun, and that of the life before; `None` when not all of them are known.
+    /// Returns the segments in which generation `order - 1` or a later one may have started, or `None` if the journal does not cover them all.
     pub(super) fn segments_since(&self, order: u64) -> Option<BTreeSet<u32>> {
         let newest = self.ring.iter().flatten().map(|header| header.order).max()?;
         let before = order.checked_sub(1).filter(|before| *before <= newest)?;
@@ -102,12 +100,12 @@ fn ring_position(order: u64) -> usize {
     (order % RING_ENTRIES as u64) as usize
 }
 
-/// Whether there is one, or may be.
+/// Returns whether a journal may exist.
 pub(super) fn exists<D: Disk>(disk: &D) -> bool {
     !disk.identity(FILE).is_err_and(|error| error.kind() == ErrorKind::NotFound)
 }
 
-/// Removes it durably: a life may begin now that is in none.
+/// Durably removes the journal, so that generations may start without being recorded.
 fn remove<D: Disk>(disk: &D) -> io::Result<()> {
     if exists(disk) {
         disk.remove(FILE)?;
@@ -130,7 +128,7 @@ fn try_read<D: Disk>(disk: &D, target_generation: u64) -> io::Result<Option<Gene
                 .filter(|header| header.target_generation == target_generation);
             (header.is_some() || bytes.iter().all(|byte| *byte == 0)).then_some(header)
         });
-        // Of two that differ one was being written, or never was.
+        // If the copies differ, a write was interrupted: take the newer one.
         let newest = valid.max_by_key(|header| header.map(|header| header.order));
         let Some(newest) = newest else { return Ok(None) };
         ring.push(newest);
@@ -188,7 +186,7 @@ mod tests {
         (45..45 + RING_ENTRIES as u64).for_each(|order| journal.record(&mut engine, &header(order)).unwrap());
         assert_eq!(segments_since(&disk, 45), None, "the ring has wrapped around");
         assert_eq!(segments_since(&disk, 46).map(|all| all.len()), Some(10));
-        // As after an earlier version, which began a life and did not say so.
+        // Simulate an earlier version that started a generation without recording it.
         drop(GenerationJournal::open(&disk, &mut engine, &header(2000)).unwrap());
         assert_eq!((segments_since(&disk, 1069), segments_since(&disk, 2001)), (None, Some(vec![0])));
     }

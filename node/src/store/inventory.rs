@@ -1,8 +1,6 @@
-//! What scrub and repair ask about a target beside its shards' bytes: what its index lacks, which copies have to be rebuilt,
-//! and the little that a scrubber keeps over a restart.
+//! A target's inventory for scrub and repair: missing shards, copies that must be rebuilt, and small values that the scrubber keeps across restarts.
 //!
-//! Nothing here reads a record. All of it may wait for the index's own files: it is called where that is allowed. Invariant: an index that
-//! cannot be read takes the target out of service, as everywhere.
+//! Nothing here reads records. Calls may block on index I/O, so make them only where blocking is allowed. Invariant: as everywhere, an unreadable index takes the target out of service.
 
 use super::Target;
 use super::record::ShardKey;
@@ -12,7 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use tenfour_types::shard_service::ShardError;
 
-/// [`Target`] asks this of the shared state, whatever the disk's type.
+/// Lets [`Target`] use the shared state independently of the disk type.
 pub(super) trait Inventory: Send + Sync {
     fn is_missing(&self, key: &ShardKey) -> Result<bool, ShardError>;
     fn mark_missing(&self, key: ShardKey);
@@ -55,7 +53,7 @@ impl<D: Disk> Inventory for Arc<Shared<D>> {
 }
 
 impl<M> Target<M> {
-    /// Which of these shards the index does not list, or lists in a segment that is gone. Nothing is read to find out.
+    /// Returns the shards that are not in the index, or whose segment is gone. Reads no records.
     pub fn missing(&self, mut keys: Vec<ShardKey>) -> Result<Vec<ShardKey>, ShardError> {
         let mut failed = Ok(());
         keys.retain(|key| match self.view.is_missing(key) {
@@ -68,32 +66,32 @@ impl<M> Target<M> {
         failed.map(|()| keys)
     }
 
-    /// A shard should be here and is not: from now on it is one of [`Target::damaged`].
+    /// Adds a shard that should be here, but is not, to [`Target::damaged`].
     pub fn mark_missing(&self, key: ShardKey) {
         self.view.mark_missing(key);
     }
 
-    /// No stripe names the shard: it is none of [`Target::damaged`] any more.
+    /// Removes a shard that no stripe references from [`Target::damaged`].
     pub fn mark_unreferenced(&self, key: &ShardKey) {
         self.view.mark_unreferenced(key);
     }
 
-    /// What [`Target::save_value`] was given last under a name, or something older after a power cut; nothing once the index was lost.
+    /// Returns the value last passed to [`Target::save_value`]. It may be older after a power loss, and is gone if the index was lost.
     pub fn load_value(&self, name: &str) -> Option<Vec<u8>> {
         self.view.load_value(name)
     }
 
-    /// Keeps a small value for the next start, without a promise: on a full disk it is not kept.
+    /// Saves a small value for the next start. Best effort: it is dropped if the disk is full.
     pub fn save_value(&self, name: &str, value: &[u8]) {
         self.view.save_value(name, value);
     }
 
-    /// All copies that it holds now have a lower [`super::Held::sequence`], and those that are stored or moved from now on a higher one.
+    /// Returns a sequence number that separates existing copies, whose [`super::StoredCopy::sequence`] is lower, from those stored or moved later.
     pub fn next_sequence(&self) -> u64 {
         self.view.next_sequence()
     }
 
-    /// Stores and fetches that were asked for since it was opened: whoever works in the background sees whether it is alone.
+    /// Returns the number of stores and fetches since the target was opened. Background tasks use it to detect foreground load.
     pub fn requests(&self) -> u64 {
         self.view.health().requests.load(Ordering::Relaxed)
     }

@@ -1,8 +1,6 @@
-//! The background thread of a target: zeroes space ahead, makes and recycles segments, writes the index's checkpoints, and looks
-//! at the folder when there is nothing else to do.
+//! A target's maintenance thread: zeroes space ahead of the appender, creates and recycles segments, writes index checkpoints, and checks the directory when idle.
 //!
-//! Invariants: what it hands to the appender was written and flushed, file and folder, before; and no life of a segment begins that a checkpoint
-//! could miss (`generation_journal`).
+//! Invariants: space is written and flushed, both file and directory, before the appender gets it; and no segment generation starts that a checkpoint could miss (`generation_journal`).
 
 use super::errors::is_out_of_descriptors;
 use super::generation_journal::{self, GenerationJournal};
@@ -18,28 +16,27 @@ use std::time::{Duration, Instant};
 use tenfour_types::bugs::{Bug, is_planted};
 
 const ZEROES_BYTES: usize = 256 << 10;
-/// Zeroed and flushed at once at least, bytes.
+/// Minimum amount zeroed per flush.
 const ZERO_STEP_BYTES_MIN: u32 = 1 << 20;
-/// How often the folder is looked at, and a full target looks for space.
+/// Interval between directory checks, and between a full target's checks for free space.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// So long the index may refuse to write, however often it is opened again, without saying why.
+/// How long the index may fail writes without a stated cause, despite being reopened, before it counts as corrupt.
 const INDEX_RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(super) struct Maintenance<D: Disk> {
     pub(super) shared: Arc<Shared<D>>,
     pub(super) engine: D::Engine,
     zeroes: AlignedBuffer,
-    /// Its own descriptors of the active and the next segment: the kernel reports a failed write-back once for each, so zeroing
-    /// must not take the report that the appender's flush waits for.
+    /// Separate descriptors for the active and the next segment. The kernel reports a write-back error once per descriptor, so zeroing must not consume the error that the appender's flush should see.
     files: Vec<(u32, D::File)>,
-    /// When the folder was looked at last, and whether there is space.
+    /// Time of the last directory and free space check.
     last_check: Instant,
-    /// Since when checkpoints cannot be written although there is room for them.
+    /// When checkpoint writes started failing despite free space.
     index_failing_since: Option<Instant>,
     rebuilds: RebuildLimiter,
-    /// `None` as long as no checkpoint relies on it, or the disk has no room for it.
+    /// `None` while no checkpoint relies on it, or if the disk has no space for it.
     journal: Option<GenerationJournal<D::File>>,
-    /// The segment whose header is looked at next.
+    /// Number of the next segment whose header is checked.
     next_header_check: u32,
 }
 
@@ -83,7 +80,7 @@ impl<D: Disk> Maintenance<D> {
             };
             match done {
                 Ok(()) => {}
-                // Nothing was begun that could not be opened: the same work is next.
+                // The task failed before it changed anything, so it is picked again.
                 Err(error) if is_out_of_descriptors(&error) => {
                     tracing::warn!(target_id = %self.shared.health.target, %error, "out of file descriptors; disk maintenance will retry");
                     std::thread::sleep(CHECK_INTERVAL);
@@ -99,7 +96,7 @@ impl<D: Disk> Maintenance<D> {
         }
     }
 
-    /// Waits for something to do. Zeroes that the appender is about to need go first.
+    /// Waits for the next task. Zeroing space that the appender will soon need has priority.
     fn next_work(&mut self) -> Task {
         let space = &self.shared.space;
         let mut state = space.lock();
@@ -133,7 +130,7 @@ impl<D: Disk> Maintenance<D> {
             if let Some(work) = background_step {
                 return work;
             }
-            // However often it is woken meanwhile.
+            // Run the check on schedule, however often the thread is woken.
             if self.last_check.elapsed() >= CHECK_INTERVAL {
                 self.last_check = Instant::now();
                 state.clear_full();
@@ -150,8 +147,7 @@ impl<D: Disk> Maintenance<D> {
         self.shared.update_free_segments()
     }
 
-    /// Reads the header of one segment after the other, where starts no longer do, and writes one again of which neither copy is good: a rebuild of
-    /// the index would miss the segment.
+    /// Checks the next segment's header if startup no longer reads them all. Rewrites it if both copies are bad, since an index rebuild would miss the segment.
     fn check_header(&mut self) -> io::Result<()> {
         let header = {
             let state = self.shared.space.lock();
@@ -162,7 +158,7 @@ impl<D: Disk> Maintenance<D> {
         self.next_header_check = header.number.saturating_add(1);
         let files = match self.shared.disk.open(&file_name(header.number)) {
             Err(error) if is_out_of_descriptors(&error) => return Err(error),
-            // Who asks for its shards finds out.
+            // Reads of its shards will detect this.
             Err(_) => return Ok(()),
             Ok(file) => [file],
         };
@@ -170,7 +166,7 @@ impl<D: Disk> Maintenance<D> {
         if !found.iter().any(|found| matches!(found, Ok(Some(found)) if *found == header)) {
             tracing::warn!(target_id = %self.shared.health.target, segment = header.number, "rewriting a damaged segment header");
             let written = files.iter().try_for_each(|file| header.write(&mut self.engine, file));
-            // Some file systems need room to write over what is there: the segment has its turn again.
+            // Some filesystems need free space to overwrite data. The next cycle retries.
             return written.or_else(|error| if is_no_space(&error) { Ok(()) } else { Err(error) });
         }
         Ok(())
@@ -216,8 +212,7 @@ impl<D: Disk> Maintenance<D> {
         Ok(())
     }
 
-    /// Makes the next segment ready: another life of a dead one, or a new file. What a crash here leaves behind is a file without
-    /// a whole header and without records, which the next start removes.
+    /// Prepares the next segment, by recycling a dead one or creating a file. A crash here leaves a file with no valid header and no records, which the next start removes.
     fn prepare(&mut self) -> io::Result<()> {
         let shared = Arc::clone(&self.shared);
         shared.update_file_capacity()?;
@@ -253,7 +248,7 @@ impl<D: Disk> Maintenance<D> {
             None => self.create(&header),
         });
         if prepared.is_err() {
-            // Until now a checkpoint would have said that it does not know this life.
+            // Skip this order, which may be journalled. Until now, a checkpoint would have reported it as not yet started.
             shared.space.lock().next_order += 1;
         }
         match prepared {
@@ -273,7 +268,7 @@ impl<D: Disk> Maintenance<D> {
         Ok(())
     }
 
-    /// Opens the journal of lives if checkpoints rely on it, or did. Where there is no room for it there is none, and the next start reads all headers.
+    /// Opens the generation journal if checkpoints rely on it, or it already exists. Without space for it, the next start reads all headers.
     fn open_journal(&mut self) -> io::Result<()> {
         if self.journal.is_some() {
             return Ok(());
@@ -302,7 +297,7 @@ impl<D: Disk> Maintenance<D> {
         if !is_planted(Bug::DirectoryNotFsynced)
             && let Err(error) = shared.disk.flush_dir()
         {
-            // It would be in the way when this is tried again.
+            // Remove the file, which would block the retry.
             if is_out_of_descriptors(&error) {
                 shared.disk.remove(&name)?;
             }
@@ -320,7 +315,7 @@ impl<D: Disk> Maintenance<D> {
         Ok(WriteHead { number: header.number, file, end: FIRST_RECORD, zeroed, limit: header.segment_bytes })
     }
 
-    /// `free` segments are left beside it.
+    /// Hands a prepared segment to the appender. `free` is the number of other free segments.
     fn publish(&self, header: SegmentHeader, head: WriteHead<D::File>, free: u64) {
         let mut state = self.shared.space.lock();
         let is_new = !state.start_generation(header);
@@ -341,7 +336,7 @@ impl<D: Disk> Maintenance<D> {
         self.shared.space.ready.notify_all();
     }
 
-    /// Writes rows to the index. On a full disk they wait in memory: nothing is lost without them, since the segments hold the same.
+    /// Writes rows to the index. If the disk is full they stay in memory, which is safe since they can be recovered from the segments.
     fn checkpoint(&mut self, frozen: FrozenRows) -> io::Result<()> {
         let has_space = self.shared.has_space_for_index();
         if has_space && let Err(error) = self.open_journal() {
@@ -359,8 +354,7 @@ impl<D: Disk> Maintenance<D> {
         Ok(())
     }
 
-    /// Whether the rows are in the index now. It may have run out of space meanwhile, which it does not get over by itself: it is opened again
-    /// for the next attempt.
+    /// Returns whether the rows were written. fjall does not recover from errors such as a full disk, so it is reopened for the next attempt.
     fn write_index(&mut self, frozen: &FrozenRows) -> bool {
         let index = &self.shared.index;
         let opened = if self.index_failing_since.is_some() { index.reopen() } else { Ok(()) };
@@ -380,14 +374,13 @@ impl<D: Disk> Maintenance<D> {
     }
 }
 
-/// Whether an index that has failed for so long, and was opened again, may yet be written. It does not say what its own thread met: that may
-/// have been a lack of file descriptors.
+/// Returns whether an index that still fails after reopening may recover. fjall does not report its threads' errors, which may have been a lack of file descriptors.
 fn is_transient(error: &fjall::Error, failing: Duration) -> bool {
     let is_unexplained = matches!(error, fjall::Error::Poisoned | fjall::Error::Locked);
     is_out_of_descriptors(error) || (is_unexplained && failing < INDEX_RECOVERY_TIMEOUT)
 }
 
-/// The next stretch to zero, when less than `zero_ahead_bytes` is. Whoever waits for the first one does not wait long.
+/// Returns the next range to zero, if fewer than `ahead` bytes are ready. The first step is small, since the appender may be waiting for it.
 fn zero_step<F>(head: &Option<WriteHead<F>>, ahead: u32) -> Option<Task> {
     let head = head.as_ref()?;
     let goal = head.end.saturating_add(ahead).min(head.limit);

@@ -1,4 +1,4 @@
-//! What a target knows of its metadata service: the mark of its state, and how far each index group was when it was asked last.
+//! A target's record of its metadata service: the state mark, and each index group's applied index at the last query.
 //!
 //! ```text
 //!      0  magic "10-4meta" | 8 version u16 | 10 groups u16 | 12 zero [4] | 16 mark u128 |
@@ -6,8 +6,7 @@
 //!         then crc64 of everything before it, zeros up to 4096
 //! ```
 //!
-//! Nothing is deleted on the word of a service that is not the one known here: one that lost its state, or was set back to an earlier
-//! one, does not know which shards are needed. Invariant: the file is replaced whole, by a rename.
+//! Nothing is deleted on the authority of a service that does not match this record: one that lost its state or was rolled back does not know which shards are needed. Invariant: the file is replaced atomically, by a rename.
 
 use super::fields::Fields;
 use crate::disk::{AlignedBuffer, BLOCK_BYTES, Disk, read_one};
@@ -22,15 +21,15 @@ const MAGIC: [u8; 8] = *b"10-4meta";
 const VERSION: u16 = 1;
 const HEADER_BYTES: usize = 32;
 const GROUP_BYTES: usize = 16;
-/// Groups that the file has room for; of more, those with the highest numbers are not remembered.
+/// Maximum number of groups in the file. Beyond that, the highest-numbered ones are dropped.
 const GROUPS_MAX: usize = (BLOCK_BYTES - HEADER_BYTES - 8) / GROUP_BYTES;
 
-/// A state of the metadata service, as a target remembers it.
+/// The state of the metadata service, as last seen by a target.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct MetadataIncarnation {
-    /// Its mark (`tenfour_metadata_client::api::cluster::Founding`).
+    /// The service's `StateMark`.
     pub mark: u128,
-    /// The log index that each index group had applied: it never has a lower one again.
+    /// Each index group's applied log index, which must never decrease.
     pub applied: BTreeMap<MetaGroupId, u64>,
 }
 
@@ -68,7 +67,7 @@ impl MetadataIncarnation {
         Some(Self { mark, applied })
     }
 
-    /// What is known; `None` when nothing was ever noted, an error also when what was noted is damaged.
+    /// Reads the record. Returns `None` if it was never written, and an error if it is damaged.
     pub(super) fn read<D: Disk>(disk: &D) -> io::Result<Option<Self>> {
         let file = match disk.open(FILE) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
@@ -79,7 +78,7 @@ impl MetadataIncarnation {
         Self::from_bytes(&block).map(Some).ok_or_else(|| ErrorKind::InvalidData.into())
     }
 
-    /// Notes it, durably.
+    /// Writes the record durably.
     pub(super) fn write<D: Disk>(&self, disk: &D) -> io::Result<()> {
         super::small_file::replace(disk, FILE, TEMP_FILE, &self.to_bytes())
     }

@@ -1,10 +1,8 @@
-//! A target: one disk's shards, as a log of segments with an index that can be lost.
+//! A target: one disk's shards, stored as a log of segments with a rebuildable index.
 //!
-//! Five threads own the work of a target: `appender` (group commit), `reader` (two: what is long does not delay what is short), `maintenance`
-//! (zeroes ahead, checkpoints), `compact` (makes space). [`Target`] is the handle that hands them jobs and never waits. It knows nothing of
-//! connections. Formats: `docs/ON_DISK.md`.
+//! Five threads do a target's work: `appender` (group commit), `reader` (two, so that long reads do not delay short ones), `maintenance` (zeroing ahead, checkpoints) and `compact` (space reclamation). [`Target`] is the handle that submits jobs to them without waiting. It knows nothing about connections. Formats: `docs/ON_DISK.md`.
 //!
-//! Invariant: a store is answered with success only by a [`Durable`], which only a finished group commit makes.
+//! Invariant: a store succeeds only with a [`Durable`], which only a completed group commit creates.
 
 mod appender;
 mod async_target;
@@ -70,44 +68,40 @@ use tenfour_types::{ClusterId, Level, NodeId, TargetId};
 use tokio::sync::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 use view::TargetView;
 
-/// Jobs that may wait for a target's appender, and for its reader.
+/// Maximum number of queued jobs for a target's appender, and for its readers.
 const QUEUE_JOBS_MAX: usize = 4096;
-/// Most bytes of a segment: the number of its records must stay below the gap that a restart leaves in the sequences.
+/// Maximum segment size. A segment's record count must stay below the gap that a restart leaves in the sequence numbers.
 const SEGMENT_BYTES_MAX: u32 = 1 << 30;
 
-/// Who a target is and how large it may grow.
+/// A target's identity and size limits.
 #[derive(Clone, Copy, Debug)]
 pub struct TargetSettings {
-    /// The cluster.
     pub cluster: ClusterId,
-    /// The node it belongs to.
     pub node: NodeId,
-    /// Its id.
     pub target: TargetId,
-    /// What its segments may take together, bytes; at least two segments.
+    /// Maximum total size of the segments; at least two segments.
     pub capacity_bytes: u64,
-    /// Length of a segment of a new target, bytes; an old one keeps its own.
+    /// Segment size for a new target. An existing target keeps its own.
     pub segment_bytes: u32,
 }
 
-/// How a shard is read.
+/// Options for reading a shard.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct ReadOptions {
-    /// Whoever asks verifies the blocks by the table that comes with them. They are verified here only where the copy is known to be damaged: whoever
-    /// finds that it is tells so with [`Target::verify`].
+    /// The caller verifies the blocks against the returned table. They are verified here only if the copy is known to be damaged; a caller that finds damage reports it with [`Target::verify`].
     pub unverified: bool,
-    /// It waits for what clients ask for, as far as there is time for both.
+    /// Gives client reads priority over this one, without starving it.
     pub background: bool,
 }
 
-/// An open target. Dropping it is an orderly close.
+/// An open target. Dropping it closes it cleanly.
 pub struct Target<M> {
     append: Arc<Queue<AppendJob<M>>>,
     read: Arc<Lanes<M>>,
     view: Arc<dyn TargetView>,
     threads: Mutex<Threads>,
     settings: TargetSettings,
-    /// Held shared by who relies on a copy that he found, alone by who buries copies.
+    /// Held shared while relying on a copy's presence, and exclusively while tombstoning copies.
     lock_for_tombstoning: RwLock<()>,
     /// The content of its `topology` file.
     topology: Mutex<Option<Arc<Topology>>>,
@@ -122,7 +116,7 @@ struct Threads {
 }
 
 impl<M: RecordMemory> Target<M> {
-    /// Makes an empty folder a target. The caller vouches that the id was never in use: an empty folder is no known target.
+    /// Initialises an empty directory as a target. The caller must ensure that the id was never used: an empty directory cannot stand in for a known target.
     pub fn create<D: Disk>(
         disk: D,
         settings: TargetSettings,
@@ -140,13 +134,12 @@ impl<M: RecordMemory> Target<M> {
         Self::start(disk, superblock_file, settings, on_poison, &Progress::default(), usize::MAX)
     }
 
-    /// Opens a target that was there before, and reads all segments that its index does not have.
+    /// Opens an existing target, and scans all unindexed segments.
     pub fn open<D: Disk>(disk: D, settings: TargetSettings, on_poison: OnPoison) -> Result<Self, OpenError> {
         Self::open_with_progress(disk, settings, on_poison, &Progress::default(), usize::MAX)
     }
 
-    /// The same, and tells how far it is. Where more than so many segments are to be read, that is left for later, and the target is served
-    /// meanwhile ([`Target::rebuild_progress`]).
+    /// Like `open`, but reports progress. If more than `segments_max` segments need scanning, they are scanned in the background while the target serves ([`Target::rebuild_progress`]).
     pub fn open_with_progress<D: Disk>(
         disk: D,
         settings: TargetSettings,
@@ -221,7 +214,7 @@ impl<M: RecordMemory> Target<M> {
         Ok(target)
     }
 
-    /// What is done when a storage thread panics: nothing that was handed in, or is from now on, waits for a thread that is gone.
+    /// Returns the handler for a storage thread's panic. It rejects all queued and future jobs, so that none waits for the dead thread.
     fn panic_handler(&self, thread: &'static str) -> impl FnOnce(&str) + Send + 'static {
         let (view, append, read) = (Arc::clone(&self.view), Arc::clone(&self.append), Arc::clone(&self.read));
         move |reason| {
@@ -234,12 +227,11 @@ impl<M: RecordMemory> Target<M> {
         }
     }
 
-    /// Which target this is.
     pub fn id(&self) -> TargetId {
         self.settings.target
     }
 
-    /// Appends a record with the next group commit. The same shard again, if it is durable already, is answered without a copy.
+    /// Appends a record in the next group commit. A shard that is already durable is acknowledged without being written again.
     pub fn store(&self, record: Verified<M>, callback: StoreCallback<M>) {
         self.view.health().requests.fetch_add(1, Ordering::Relaxed);
         let rejection = self.check_target(record.header().target);
@@ -254,7 +246,7 @@ impl<M: RecordMemory> Target<M> {
         job.reject(error);
     }
 
-    /// Buries copies: durable when answered, and gone from the index. Copies that are not there count as buried.
+    /// Tombstones copies. On success, the tombstones are durable and the index rows are removed. Missing copies count as deleted.
     pub fn delete(&self, keys: Vec<ShardKey>, callback: DeleteCallback) {
         let (job, error) = match self.append.push(AppendJob::Delete(keys, callback)) {
             Ok(()) => return,
@@ -264,19 +256,19 @@ impl<M: RecordMemory> Target<M> {
         job.reject(error);
     }
 
-    /// Reads and verifies blocks of a shard into `memory`, which has at least [`fetch_buffer_bytes`] of them.
+    /// Reads and verifies blocks of a shard into `memory`, which must be at least [`fetch_buffer_bytes`] long.
     pub fn fetch(&self, range: FetchRange, memory: M, callback: FetchCallback<M>) {
         self.fetch_with(ReadOptions::default(), range, memory, callback);
     }
 
-    /// As [`Target::fetch`], in another way.
+    /// Like [`Target::fetch`], with options.
     pub fn fetch_with(&self, options: ReadOptions, range: FetchRange, memory: M, callback: FetchCallback<M>) {
         self.view.health().requests.fetch_add(1, Ordering::Relaxed);
         let ReadOptions { unverified, background } = options;
         self.read(Job::Fetch { request: range, unverified, memory, callback }, background);
     }
 
-    /// Reads and verifies a whole record, patiently.
+    /// Reads and verifies a whole record, at background priority.
     pub fn verify(&self, key: ShardKey, callback: VerifyCallback) {
         self.read(Job::Verify(key, callback), true);
     }
@@ -299,43 +291,42 @@ impl<M: RecordMemory> Target<M> {
 }
 
 impl<M> Target<M> {
-    /// Whether it was taken out of service.
+    /// Returns whether the target was taken out of service.
     pub fn is_poisoned(&self) -> bool {
         self.view.health().is_poisoned()
     }
 
-    /// Why it was taken out of service.
+    /// Returns why the target was taken out of service.
     pub fn poison_reason(&self) -> Option<&str> {
         self.view.health().reason()
     }
 
-    /// How its disk does transfers.
+    /// Returns the disk's I/O mode.
     pub fn disk_kind(&self) -> IoMode {
         self.view.kind()
     }
 
-    /// Shards that have to be rebuilt: their copies were found damaged, unreadable or gone, and they have not been stored again since.
+    /// Returns the shards that must be rebuilt: those whose copies are damaged, unreadable or missing, and have not been stored again.
     pub fn damaged(&self) -> Vec<ShardKey> {
         self.view.damaged()
     }
 
-    /// While this is held nothing is buried. Repair finds a copy good under it: who buries looks at the map again once he has the
-    /// place to himself, and so sees a map that is not older than the one by which repair called the copy needed.
+    /// Blocks tombstoning while held. Repair holds it while it confirms a copy. A deleter rechecks the map after it gets the exclusive lock, so it sees a map at least as new as the one by which repair needed the copy.
     pub async fn pin(&self) -> RwLockReadGuard<'_, ()> {
         self.lock_for_tombstoning.read().await
     }
 
-    /// Held by who buries copies, from before he asks metadata for the last time until they are buried.
+    /// Must be held from before the deleter's final metadata query until the tombstones are written.
     pub async fn lock_for_tombstoning(&self) -> RwLockWriteGuard<'_, ()> {
         self.lock_for_tombstoning.write().await
     }
 
-    /// What it knows of its metadata service; `None` when it never met one. An error also when what was noted is damaged. Reads the disk.
+    /// Reads the record of the metadata service from disk. Returns `None` if there is none, and an error if it is damaged.
     pub fn metadata_incarnation(&self) -> io::Result<Option<MetadataIncarnation>> {
         self.view.metadata_incarnation()
     }
 
-    /// Notes what it knows of its metadata service, durably. Writes to the disk.
+    /// Durably writes the record of the metadata service. Blocks.
     pub fn save_incarnation(&self, metadata: &MetadataIncarnation) -> io::Result<()> {
         self.view.save_incarnation(metadata)
     }
@@ -352,8 +343,7 @@ impl<M> Target<M> {
         Ok(())
     }
 
-    /// The copies that it holds, in the order of their stripes: about `most` of those after a name. Reads the disk: not for a thread
-    /// that must not wait.
+    /// Returns about `limit` copies with keys greater than `after`, in stripe order. Blocks on disk reads.
     pub fn copies(&self, after: Option<ShardKey>, limit: usize) -> Result<Page, ShardError> {
         if self.is_poisoned() {
             return Err(ShardError::TargetOut);
@@ -361,30 +351,29 @@ impl<M> Target<M> {
         self.view.copies(after, limit.max(1))
     }
 
-    /// Bytes of buried copies whose space has not become free yet, as far as segments that are done with tell, and when they were last looked
-    /// at: every half second, or after a segment was emptied.
+    /// Returns the bytes of tombstoned copies in sealed segments that have not been reclaimed yet. Updated every half second, and after a segment is compacted.
     pub fn dead_bytes(&self) -> u64 {
         self.view.dead_bytes()
     }
 
-    /// Bytes that were moved to make space, since it was opened.
+    /// Returns the bytes moved by compaction since the target was opened.
     pub fn moved_bytes(&self) -> u64 {
         self.view.compaction_counters().1.load(Ordering::Relaxed)
     }
 
-    /// How many bytes a second are moved to make space at most, while the target is not nearly full; 0 for as many as can be.
+    /// Sets the compaction rate limit, which applies unless the target is nearly full. 0 means unlimited.
     pub fn set_compaction_rate(&self, bytes_per_second: u64) {
         self.view.compaction_counters().0.store(bytes_per_second, Ordering::Relaxed);
     }
 
-    /// The level that the cluster is at: from [`CHECKPOINTED_HEADERS`] on, checkpoints say more than earlier versions can read.
+    /// Sets the cluster level. From [`CHECKPOINTED_HEADERS`] on, checkpoints use a format that earlier versions cannot read.
     pub fn set_level(&self, level: Level) {
         if level >= CHECKPOINTED_HEADERS {
             self.view.enable_header_checkpoints();
         }
     }
 
-    /// Its state for `status`.
+    /// Returns the target's health and usage.
     pub fn status(&self) -> TargetStatus {
         let (shards, used_bytes) = self.view.totals();
         let health = self.view.health();
@@ -398,7 +387,7 @@ impl<M> Target<M> {
         }
     }
 
-    /// How long its disk takes.
+    /// Returns the disk's latency, queue and error metrics.
     pub fn metrics(&self) -> DiskMetrics {
         let timing = &self.view.health().timing;
         DiskMetrics {
@@ -413,7 +402,7 @@ impl<M> Target<M> {
         }
     }
 
-    /// Answers what was handed in, takes no more, leaves a checkpoint, and ends the threads.
+    /// Completes the queued jobs, rejects new ones, writes a checkpoint and joins the threads.
     pub fn close(&self) {
         let Threads { appender, readers, maintenance, compactor } = std::mem::take(&mut *self.threads.lock());
         self.append.close();

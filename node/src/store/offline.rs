@@ -1,7 +1,6 @@
-//! A target that is only read, while its node does not run.
+//! Read-only access to a target while its node is not running.
 //!
-//! It is opened as its node would open it (locked, its log replayed, its index rebuilt when that is gone), and takes no records.
-//! Invariant: nothing is handed out that is not what its name says: header, digest and the CRC of every block are checked.
+//! The target is opened as its node would open it (locked, log replayed, index rebuilt if lost), but accepts no records. Invariant: returned data always matches its key: the header, the digest and every block's CRC are verified.
 
 use super::errors::OpenError;
 use super::index::{Index, Page, REBUILD_MESSAGE};
@@ -18,7 +17,7 @@ use tenfour_types::ClusterId;
 use tenfour_types::record::{ShardHeader, Stamp, header_bytes, record_bytes};
 use tenfour_types::shard_service::ShardError;
 
-/// An open target of a node that does not run.
+/// A target opened without its node.
 pub struct OfflineTarget {
     disk: RealDisk,
     superblock_file: superblock::OpenSuperblock<RealFile>,
@@ -27,15 +26,15 @@ pub struct OfflineTarget {
 }
 
 impl OfflineTarget {
-    /// Opens whatever target of the cluster the folder holds. Blocks.
+    /// Opens the target in `dir`, which must belong to `cluster`. Blocks.
     pub fn open(dir: &Path, cluster: ClusterId) -> Result<Self, OpenError> {
         let found = superblock_of(dir)?.ok_or(OpenError::Missing)?;
         let disk = RealDisk::open(dir)?;
         let superblock_file = superblock::open(&disk, (cluster, found.node, found.target))?;
-        // Nothing is appended, so that its capacity does not matter.
+        // The capacity is irrelevant, since nothing is appended.
         let recovered = || recover(&disk, &superblock_file.superblock, 0, &Progress::default(), usize::MAX);
         let Recovered { mut index, mut space, .. } = recovered()?;
-        // Nobody could rebuild it while it is read.
+        // Check the index now, since there is no thread to rebuild it later.
         if let Err(error) = index.read_all() {
             tracing::warn!(folder = %dir.display(), %error, "{REBUILD_MESSAGE}");
             drop(index.recreate()?);
@@ -46,17 +45,16 @@ impl OfflineTarget {
         Ok(Self { disk, superblock_file, index, segments })
     }
 
-    /// Whose it is.
     pub fn superblock(&self) -> &Superblock {
         &self.superblock_file.superblock
     }
 
-    /// The copies after a name, in order, about `most` of them. Blocks.
+    /// Returns about `limit` copies with keys greater than `after`, in order. Blocks.
     pub fn copies(&self, after: Option<ShardKey>, limit: usize) -> Result<Page, fjall::Error> {
         self.index.page(after, limit)
     }
 
-    /// A shard's payload. Blocks.
+    /// Reads and verifies a shard's payload. Blocks.
     pub fn read(&self, key: &ShardKey) -> Result<Vec<u8>, ShardError> {
         let row = self.index.get(key).map_err(|_| ShardError::Disk)?.ok_or(ShardError::NotFound)?;
         let segment = self.segments.get(&row.segment).ok_or(ShardError::Damaged)?;

@@ -1,10 +1,8 @@
-//! Opening a target: whose folder it is, which segments there are, what they hold, where the log ends.
+//! Target recovery: finds the segments, their contents and the end of the log.
 //!
-//! Order: superblock, index (up to its checkpoint), headers of the segments that it does not know, replay of what was written after it. A crash at any
-//! point of it changes nothing that the next start relies on. Invariants: a segment that may hold a record is never removed or written over; one
-//! whose two headers are damaged, or cannot be read, is set aside under another name, unless there are so many that it is the disk. And what is
-//! replayed is made durable first: a process that died between a write and its flush, or after a flush that failed, leaves records that can
-//! be read and that a power cut would still take.
+//! It reads the superblock, the index up to its checkpoint, and the segment headers that the checkpoint lacks, and then replays what was written since. A crash at any point changes nothing that the next start relies on.
+//!
+//! Invariants: a segment that may hold a record is never removed or overwritten. One whose two headers are both damaged or unreadable is quarantined under another name, unless there are so many that the disk must be failing. Replayed records are made durable first: a crash before a flush, or a failed flush, leaves readable records that a power loss could still drop.
 
 use super::errors::{OpenError, is_out_of_descriptors};
 use super::generation_journal::GenerationJournal;
@@ -22,27 +20,26 @@ use std::sync::Arc;
 use std::time::Duration;
 use tenfour_types::Scaled;
 
-/// Added to the highest sequence found: what a crash left unacknowledged behind the end stays below everything written later.
+/// Added to the highest sequence number found, so that unacknowledged records that a crash left past the end stay below all later ones.
 const SEQUENCE_GAP: u64 = 1 << 20;
 
-/// What the segments hold.
+/// A target's recovered state.
 pub(super) struct Recovered<D: Disk> {
     pub(super) index: Index,
     pub(super) space: Space<D::File>,
-    /// Where records begin, in the segment that is appended to, that were never acknowledged, or have rotted: to be erased before anything
-    /// else is appended.
+    /// Offsets of unacknowledged or corrupt records in the active segment. They must be erased before anything is appended.
     pub(super) torn: Vec<u32>,
 }
 
-/// Segments whose headers are read side by side.
+/// Number of segment headers read concurrently.
 const HEADER_BATCH: usize = 32;
-/// Headers that cannot be read are tried again so often, after this pause each time. Few times: a drive may take seconds to give up a block.
+/// Number of retries for unreadable headers. Kept low, since a drive may take seconds to give up on a block.
 const HEADER_ATTEMPTS: u32 = 2;
 const HEADER_RETRY_DELAY: Duration = Duration::from_secs(1);
-/// With more segments whose headers cannot be read, it is the disk that is going: as many as there may be unreadable copies in a day.
+/// With more unreadable segment headers than this, the disk is considered failed. Matches the daily limit on unreadable copies.
 const UNREADABLE_SEGMENTS_MAX: usize = 8;
 
-/// Reads the segments of an opened target; where there are more than so many to read, those that follow the last checkpoint are left to be read later.
+/// Recovers an opened target. If more than `segments_max` segments follow the last checkpoint, they are left for backfill.
 pub(super) fn recover<D: Disk>(
     disk: &D,
     superblock: &Superblock,
@@ -53,7 +50,7 @@ pub(super) fn recover<D: Disk>(
     let _span = target_span(superblock.target, &disk.dir()).entered();
     let dir = disk.index_dir();
     let found = Index::open(&dir, superblock.generation)?;
-    // A damaged index is left as it is until the headers of the segments have been read: it may be the disk.
+    // Keep a damaged index until the segment headers have been read, since the disk itself may be failing.
     let segments = segments(disk, superblock, found.as_ref().ok(), progress)?;
     let index = found.or_else(|reason| {
         tracing::warn!(folder = %dir.display(), why = reason.to_string(), "{REBUILD_MESSAGE}");
@@ -64,7 +61,7 @@ pub(super) fn recover<D: Disk>(
         replay.run(segments_max).map(|end| (replay, end))
     };
     let (replay, end) = match replay(index) {
-        // fjall finds damage when it reads it.
+        // fjall detects corruption only when it reads the data.
         Err(OpenError::Index(error)) if !is_out_of_descriptors(&error) => {
             tracing::warn!(folder = %dir.display(), %error, "{REBUILD_MESSAGE}");
             replay(Index::create(&dir, superblock.generation)?)?
@@ -76,7 +73,7 @@ pub(super) fn recover<D: Disk>(
     if let Some(LogEnd { number, offset }) = end {
         let file = Arc::new(disk.open(&file_name(number))?);
         state.cache_file(number, Arc::clone(&file));
-        // Zeroed again from here on: what lies behind the end may never have been flushed.
+        // Zero again from here, since the space past the end may never have been flushed.
         state.active =
             Some(WriteHead { number, file, end: offset, zeroed: offset, limit: superblock.segment_bytes });
     }
@@ -84,10 +81,9 @@ pub(super) fn recover<D: Disk>(
     Ok(Recovered { index, space, torn })
 }
 
-/// What the headers of segments say, `None` where none is whole; and those that cannot be read.
+/// The headers read (`None` where neither copy is valid), and the segments with read errors.
 type Headers = (Vec<(u32, Option<SegmentHeader>)>, Vec<(u32, io::Error)>);
 
-/// The segments and their headers.
 fn segments<D: Disk>(
     disk: &D,
     superblock: &Superblock,
@@ -98,7 +94,7 @@ fn segments<D: Disk>(
     let mut changed = false;
     let mut names: BTreeSet<String> = disk.list()?.into_iter().collect();
     let mut numbers: Vec<u32> = names.iter().filter_map(|name| number_of(name)).collect();
-    // As they were made, which is about how they lie on the disk.
+    // Creation order, which approximates the order on disk.
     numbers.sort_unstable();
     let mut checkpointed = match index {
         Some(index) => checkpointed_headers(disk, superblock, index)?,
@@ -109,7 +105,7 @@ fn segments<D: Disk>(
         numbers.iter().copied().filter(|number| !checkpointed.contains_key(number)).collect();
     let mut read = read_headers(disk, &mut engine, &others, progress);
     if !checkpointed.is_empty() && !read.as_ref().is_ok_and(|(_, unreadable)| unreadable.is_empty()) {
-        // Of few segments it cannot be told whether it is the disk that is going.
+        // A few segments are not enough to tell whether the disk is failing.
         tracing::warn!("failed to read recently written segment headers; reading all headers");
         checkpointed.clear();
         read = read_headers(disk, &mut engine, &numbers, progress);
@@ -150,7 +146,7 @@ fn segments<D: Disk>(
     Ok(segments)
 }
 
-/// The headers that need not be read, since the last checkpoint says what they say, and no other life has begun in these segments since.
+/// Returns the checkpointed headers of the segments that have not been reused since, and so need not be read.
 fn checkpointed_headers<D: Disk>(
     disk: &D,
     superblock: &Superblock,
@@ -163,7 +159,7 @@ fn checkpointed_headers<D: Disk>(
     let (below, summaries) = match checkpointed {
         Ok(Some(checkpointed)) => checkpointed,
         Err(error) if is_out_of_descriptors(&error) => return Err(error.into()),
-        // After an error the index is rebuilt, when it is replayed.
+        // After an error, replay rebuilds the index.
         Ok(None) | Err(_) => return Ok(BTreeMap::new()),
     };
     let journal = GenerationJournal::read(disk, superblock.generation)?;
@@ -184,7 +180,7 @@ fn checkpointed_headers<D: Disk>(
     Ok(headers.filter(is_trusted).collect())
 }
 
-/// Reads the headers of these segments; an error where so many cannot be read that it is the disk.
+/// Reads these segments' headers. Fails if so many are unreadable that the disk must be failing.
 fn read_headers<D: Disk>(
     disk: &D,
     engine: &mut D::Engine,
@@ -208,7 +204,7 @@ fn read_headers<D: Disk>(
     Ok((found, unreadable))
 }
 
-/// The headers of these segments. Where one cannot be read, a fault has the time to pass: a segment that is as good as ever is not to be lost.
+/// Reads these segments' headers, retrying after a pause so that a transient fault does not cost an intact segment.
 fn read_with_retries<D: Disk>(
     disk: &D,
     engine: &mut D::Engine,
@@ -233,7 +229,7 @@ fn read_with_retries<D: Disk>(
     Ok(found)
 }
 
-/// Gives the segment a name under which nobody looks for it, and which nothing else has: its number is used again.
+/// Renames a segment to a unique name that recovery ignores, which frees its number for reuse.
 fn quarantine<D: Disk>(disk: &D, names: &mut BTreeSet<String>, number: u32) -> io::Result<()> {
     let name = file_name(number);
     let mut new_name = format!("damaged-{name}");
@@ -248,7 +244,7 @@ fn quarantine<D: Disk>(disk: &D, names: &mut BTreeSet<String>, number: u32) -> i
     Ok(())
 }
 
-/// Whether the file is what a crash while making a segment leaves behind: nothing behind the header.
+/// Returns whether nothing follows the header, as after a crash during segment creation.
 fn is_blank<D: Disk>(disk: &D, engine: &mut D::Engine, file: &D::File) -> Result<bool, OpenError> {
     if disk.length(file)? <= u64::from(FIRST_RECORD) {
         return Ok(true);

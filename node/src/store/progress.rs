@@ -1,9 +1,9 @@
-//! How far the segments of a target are read while it is opened or its index is rebuilt: for who waits, and for who judges whether the disk hangs.
+//! Progress of a segment scan while a target is opened or its index is rebuilt. Used for status reports and to detect a hung disk.
 
 use std::io::{self, ErrorKind};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-/// Counts what was read. It moves on as long as the disk answers.
+/// Scan counters, which keep advancing while the disk responds.
 #[derive(Debug, Default)]
 pub struct Progress {
     read: AtomicU64,
@@ -13,23 +13,23 @@ pub struct Progress {
 }
 
 impl Progress {
-    /// Segments that were read, and how many there are to read; nothing to read as long as that is not known.
+    /// Returns the number of segments scanned, and the total, which is zero until known.
     pub fn segments(&self) -> (u64, u64) {
         (self.read.load(Ordering::Relaxed), self.total.load(Ordering::Relaxed))
     }
 
-    /// Segments that are yet to be read.
+    /// Returns the number of segments left to scan.
     pub fn remaining(&self) -> u64 {
         let (read, total) = self.segments();
         total.saturating_sub(read)
     }
 
-    /// Changes whenever the disk has answered.
+    /// Returns a counter that advances whenever the disk responds.
     pub fn steps(&self) -> u64 {
         self.steps.load(Ordering::Relaxed)
     }
 
-    /// What is being read is of no use any more: it ends soon, with an error.
+    /// Cancels the scan, which then fails at its next step.
     pub fn stop(&self) {
         self.is_stopped.store(true, Ordering::Relaxed);
     }
@@ -43,7 +43,7 @@ impl Progress {
         self.read.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// The disk has answered. An error when nobody waits for the rest.
+    /// Records that the disk has responded. Fails if the scan was cancelled.
     pub(super) fn step(&self) -> io::Result<()> {
         self.steps.fetch_add(1, Ordering::Relaxed);
         match self.is_stopped.load(Ordering::Relaxed) {

@@ -1,18 +1,17 @@
-//! A bounded queue into a storage thread: many push, one takes all that is there.
+//! A bounded job queue for a storage thread, with many producers and one consumer that takes jobs in batches.
 //!
-//! Patient jobs, those of repair and scrub, get the time that the others leave, and a small part of it in any case. The more of them wait, the
-//! larger is that part: who is in a hurry asks for more at once. Others are also those of a queue beside this one, whose thread uses the same disk.
+//! Background jobs (repair and scrub) get the time that foreground jobs leave, and always a small share. That share grows with the number waiting, so urgent background work can get more by submitting more at once. Foreground jobs include those of a sibling queue, whose thread uses the same disk.
 
 use parking_lot::{Condvar, Mutex};
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// Patient jobs taken at once at most: whoever comes next waits for so many.
+/// Maximum number of background jobs per batch, which bounds the delay for the next foreground job.
 const BACKGROUND_BATCH_MAX: usize = 8;
-/// Beside others, one in so many of the patient jobs that wait is taken, and at least one.
+/// Under foreground load, a batch takes one in this many of the waiting background jobs, and at least one.
 const BACKGROUND_DIVISOR: usize = 8;
-/// Others count as served for so long after the last one: more of them tend to follow.
+/// How long the queue counts as busy after a foreground job, since more tend to follow.
 const BUSY_WINDOW: Duration = Duration::from_millis(100);
 
 /// Jobs waiting for one thread.
@@ -20,14 +19,14 @@ pub(super) struct Queue<T> {
     state: Mutex<State<T>>,
     arrived: Condvar,
     capacity: usize,
-    /// Whose jobs are others too.
+    /// A queue whose foreground jobs also make this one count as busy.
     sibling: Option<Arc<Queue<T>>>,
 }
 
 struct State<T> {
     jobs: VecDeque<T>,
     background: VecDeque<T>,
-    /// When the last job was taken that is not patient.
+    /// When the last foreground job was taken.
     last_foreground: Option<Instant>,
     closed: bool,
 }
@@ -43,17 +42,17 @@ impl<T> Queue<T> {
         Self { state: Mutex::new(state), arrived: Condvar::new(), capacity, sibling: None }
     }
 
-    /// With as much room as the other has, whose jobs patient ones of this let go first.
+    /// Creates a queue with the same capacity as `other`, whose background jobs also yield to `other`.
     pub(super) fn sibling(other: &Arc<Self>) -> Self {
         Self { sibling: Some(Arc::clone(other)), ..Self::new(other.capacity) }
     }
 
-    /// Adds a job; gives it back when the queue is full or closed.
+    /// Adds a job, or returns it if the queue is full or closed.
     pub(super) fn push(&self, job: T) -> Result<(), PushError<T>> {
         self.add(job, |state| &mut state.jobs)
     }
 
-    /// The same for a job that lets others go first.
+    /// Like `push`, for a background job.
     pub(super) fn push_background(&self, job: T) -> Result<(), PushError<T>> {
         self.add(job, |state| &mut state.background)
     }
@@ -73,7 +72,7 @@ impl<T> Queue<T> {
         Ok(())
     }
 
-    /// Waits for jobs and moves at most `most` of them to `into`, and a few patient ones; false when the queue is closed and empty.
+    /// Waits for jobs, then moves up to `limit` foreground jobs and a few background jobs to `into`. Returns false if the queue is closed and empty.
     pub(super) fn take(&self, into: &mut Vec<T>, limit: usize) -> bool {
         let mut state = self.state.lock();
         while state.jobs.is_empty() && state.background.is_empty() {
@@ -86,31 +85,30 @@ impl<T> Queue<T> {
         true
     }
 
-    /// Moves jobs to `into` if there are any.
+    /// Like `take`, but does not wait.
     pub(super) fn try_take(&self, into: &mut Vec<T>, limit: usize) {
         let is_sibling_active = self.is_sibling_busy(BUSY_WINDOW);
         self.state.lock().take_batch(into, limit, Instant::now(), is_sibling_active);
     }
 
-    /// Whether the queue beside this one, if there is one, was used within this time.
+    /// Returns whether the sibling queue, if any, had a foreground job within this time.
     pub(super) fn is_sibling_busy(&self, within: Duration) -> bool {
         self.sibling.as_ref().is_some_and(|other| other.was_used(within))
     }
 
-    /// Whether a job that is not patient came within this time.
+    /// Returns whether this queue had a foreground job within this time.
     fn was_used(&self, within: Duration) -> bool {
         let state = self.state.lock();
         !state.jobs.is_empty()
             || state.last_foreground.is_some_and(|last_foreground| last_foreground.elapsed() < within)
     }
 
-    /// How many wait.
     pub(super) fn len(&self) -> usize {
         let state = self.state.lock();
         state.jobs.len() + state.background.len()
     }
 
-    /// All that wait, for when there is nobody left to take them.
+    /// Removes all waiting jobs. Used when the consumer thread is gone.
     pub(super) fn drain(&self) -> VecDeque<T> {
         let mut state = self.state.lock();
         let mut all = std::mem::take(&mut state.jobs);
@@ -118,7 +116,7 @@ impl<T> Queue<T> {
         all
     }
 
-    /// Takes no more; what is in it is still done.
+    /// Rejects further jobs. Queued jobs are still executed.
     pub(super) fn close(&self) {
         self.state.lock().closed = true;
         self.arrived.notify_all();
@@ -142,7 +140,7 @@ impl<T> State<T> {
     }
 }
 
-/// A job that was not taken.
+/// A rejected job.
 pub(super) enum PushError<T> {
     Full(T),
     Closed(T),

@@ -1,7 +1,6 @@
-//! A damaged index is given up while its target runs, and another one begun, which lacks everything that the segments hold.
+//! Replaces a damaged index with an empty one while the target keeps running.
 //!
-//! Nothing is appended at that moment, so that it is certain up to where it lacks the log. What a crash leaves behind is an index without a checkpoint, or one
-//! that says what it lacks. Invariant: who looks for a copy in the new index knows that it may lack it.
+//! Appends are paused during the swap, so that the end of the unindexed log is known exactly. A crash leaves an index with no checkpoint, or with one that records its gap. Invariant: every lookup in the new index knows that it may be incomplete.
 
 use super::Target;
 use super::errors::{OpenError, is_out_of_descriptors};
@@ -13,13 +12,13 @@ use crate::disk::Disk;
 use std::io::{self, ErrorKind};
 use std::time::{Duration, Instant};
 
-/// An index that is damaged so often within [`WINDOW`] is not what is wrong: it is the disk.
+/// Maximum number of rebuilds within [`WINDOW`]. More indicate a failing disk.
 const REBUILDS_MAX: usize = 8;
 const WINDOW: Duration = Duration::from_secs(24 * 3600);
-/// Where there is no room for it, or no file can be opened, it is tried again after this.
+/// Retry delay when disk space or file descriptors have run out.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
-/// When a damaged index makes way for another one.
+/// Limits how often a damaged index is replaced.
 #[derive(Default)]
 pub(super) struct RebuildLimiter {
     started: Vec<Instant>,
@@ -31,7 +30,7 @@ impl RebuildLimiter {
         self.not_before.is_none_or(|then| now >= then)
     }
 
-    /// Begins another index; an error when the disk is to be given up.
+    /// Starts a rebuild. An error means that the disk must be taken out of service.
     pub(super) fn run<D: Disk>(&mut self, shared: &Shared<D>) -> Result<(), OpenError> {
         let now = Instant::now();
         self.started.retain(|started| now.saturating_duration_since(*started) < WINDOW);
@@ -51,7 +50,7 @@ impl RebuildLimiter {
                 self.not_before = Some(Instant::now() + RETRY_INTERVAL);
                 Ok(())
             }
-            // The new one was damaged too.
+            // The new index is damaged too.
             Err(OpenError::Index(error)) => {
                 tracing::warn!(%target_id, %error, "the newly created index is damaged too");
                 Ok(())
@@ -74,7 +73,7 @@ fn is_transient(error: &OpenError) -> bool {
     is_full || is_out_of_descriptors(error)
 }
 
-/// Begins an index that lacks everything: the segments are read into it while the target is served (`compact/backfill.rs`).
+/// Creates an empty index, into which the segments are scanned while the target serves (`compact/backfill.rs`).
 fn start_rebuild<D: Disk>(shared: &Shared<D>) -> Result<(), OpenError> {
     shared.index.close();
     let fresh = Index::create(&shared.disk.index_dir(), shared.superblock_file.superblock.generation)?;
@@ -87,32 +86,31 @@ fn start_rebuild<D: Disk>(shared: &Shared<D>) -> Result<(), OpenError> {
 }
 
 impl<M> Target<M> {
-    /// How far its index is rebuilt, while it is. Until then the target stores shards and has them read, but does not know all that it holds: who
-    /// asks for what it does not know is asked to come back, nothing is deleted, and none of its copies is listed.
+    /// Returns the progress of an index rebuild, if one is running. Meanwhile the target stores and reads shards, but returns a retryable error for those that are not indexed, deletes nothing and lists no copies.
     pub fn rebuild_progress(&self) -> Option<&Progress> {
         self.view.rebuild_progress()
     }
 
-    /// Whether it can be asked for anything: not for the moment in which a damaged index makes way for another one.
+    /// Returns whether the target accepts requests. It briefly does not while a damaged index is being replaced.
     pub fn is_available(&self) -> bool {
         self.view.is_available()
     }
 
-    /// Whether it does all that it is there for.
+    /// Returns whether the target is fully functional: neither poisoned nor rebuilding its index.
     pub fn is_in_service(&self) -> bool {
         !self.is_poisoned() && self.rebuild_progress().is_none()
     }
 }
 
 impl<F> Space<F> {
-    /// Whether records may be appended from now on, until [`Space::end_append`].
+    /// Returns whether records may be appended. If so, that holds until [`Space::end_append`].
     pub(super) fn begin_append(&self) -> bool {
         let mut state = self.lock();
         state.is_appending = !state.is_rebuilding;
         state.is_appending
     }
 
-    /// Nothing is appended now.
+    /// Marks the end of an append.
     pub(super) fn end_append(&self) {
         self.lock().is_appending = false;
     }

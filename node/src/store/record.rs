@@ -1,16 +1,14 @@
-//! What is appended to a segment: shard records (`tenfour_types::record`), verified before they come near the disk, and tombstones.
+//! The records in a segment: shard records (`tenfour_types::record`), which are verified before they are written, and tombstones.
 //!
 //! ```text
 //! a tombstone record, 4096 bytes
-//!      0  stamp, as of every record
+//!      0  stamp, as in every record
 //!     64  magic "10-4gone" | 72 version u16 | 74 entries u16 | 76 zero [4] | 80 0xff (no shard has that index) | 81 zero [7] |
 //!         88 crc64 of the entries | 96 zero [24] | 120 crc64 of bytes 64..120
-//!    128  entries of 56 bytes: stripe [16] | index u8 | zero [7] | digest [16] | life of the copy's segment u64 | copy's sequence u64
+//!    128  entries of 56 bytes: stripe [16] | index u8 | zero [7] | digest [16] | copy's segment generation u64 | copy's sequence u64
 //! ```
 //!
-//! A tombstone names the copy it buries by life and sequence, so that a later copy of the same shard is not buried with it, and so
-//! that it can itself be forgotten when that life has ended. Invariant: a [`Verified`] holds a record whose header, table and
-//! payload belong together.
+//! A tombstone identifies its copy by segment generation and sequence, so that it does not delete a later copy of the same shard, and can be dropped once that generation has ended. Invariant: a [`Verified`] holds a record whose header, table and payload are consistent.
 
 use super::fields::Fields;
 use crate::disk::{AlignedBuffer, BLOCK_BYTES};
@@ -20,18 +18,16 @@ use tenfour_types::record::{ShardHeader, Stamp, TABLE_OFFSET, header_bytes};
 use tenfour_types::shard_service::{CopyKey, ShardError, ShardRef};
 use tenfour_types::{Digest, ShardIndex, StripeId};
 
-/// Memory that a record can be written from as it lies: aligned to blocks. A pool's buffer is one.
+/// Block-aligned memory from which a record can be written directly, such as a pool buffer.
 pub trait RecordMemory: DerefMut<Target = [u8]> + Send + 'static {}
 impl<M: DerefMut<Target = [u8]> + Send + 'static> RecordMemory for M {}
 
-/// The name a copy is found by on its target.
+/// The key of a shard copy on its target.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct ShardKey {
-    /// The stripe.
     pub stripe: StripeId,
-    /// Which of the 14.
+    /// The shard's position among the stripe's 14.
     pub index: ShardIndex,
-    /// The digest.
     pub digest: Digest,
 }
 
@@ -39,7 +35,7 @@ impl ShardKey {
     /// Length of [`ShardKey::to_bytes`].
     pub const BYTES: usize = 33;
 
-    /// Stripe, index, digest: the order of bytes is the order of stripes.
+    /// Encodes stripe, index and digest, so that byte order matches stripe order.
     pub fn to_bytes(self) -> [u8; Self::BYTES] {
         let mut out = [0; Self::BYTES];
         let (stripe, rest) = out.split_at_mut(StripeId::BYTES);
@@ -81,14 +77,14 @@ impl From<&ShardKey> for CopyKey {
     }
 }
 
-/// A record in memory that was verified, its padding zeroed, ready to be stamped and written.
+/// A verified record in memory with zeroed padding, ready to be stamped and written.
 pub struct Verified<M> {
     memory: M,
     header: ShardHeader,
 }
 
 impl<M: RecordMemory> Verified<M> {
-    /// Verifies the record at the beginning of `memory`, of which `bytes` arrived. Nobody else may be able to change the memory.
+    /// Verifies the record at the start of `memory`, of which `bytes` were received. The caller must have exclusive access to the memory.
     pub fn verify(mut memory: M, bytes: usize) -> Result<Self, (M, ShardError)> {
         match check(&memory, bytes) {
             Ok(header) => {
@@ -99,8 +95,7 @@ impl<M: RecordMemory> Verified<M> {
         }
     }
 
-    /// The record of a payload that lies in `memory` behind the room for its header. The caller has just held the payload against these sums, of which
-    /// the digest in the header is: it is not summed again. `None` when the lengths do not fit each other.
+    /// Builds a record around a payload that is already in `memory`, after the space for the header. The caller must have verified the payload against `block_sums`, from which the header's digest derives: it is not checked again. Returns `None` if the lengths are inconsistent.
     pub(crate) fn from_verified_payload(
         mut memory: M,
         header: ShardHeader,
@@ -117,7 +112,6 @@ impl<M: RecordMemory> Verified<M> {
         Some(Self { memory, header })
     }
 
-    /// What the record says about itself.
     pub fn header(&self) -> &ShardHeader {
         &self.header
     }
@@ -126,17 +120,15 @@ impl<M: RecordMemory> Verified<M> {
         ShardKey::from(&self.header)
     }
 
-    /// Writes the stamp; false, and the record must not be written, when there is no room for it.
+    /// Writes the stamp. Returns false if it does not fit, in which case the record must not be written.
     pub(super) fn stamp(&mut self, stamp: Stamp) -> bool {
         stamp.write(crc64, &mut self.memory)
     }
 
-    /// The whole record.
     pub(super) fn bytes(&self) -> &[u8] {
         self.memory.get(..self.header.record_bytes()).unwrap_or_default()
     }
 
-    /// The memory back.
     pub fn into_memory(self) -> M {
         self.memory
     }
@@ -146,7 +138,7 @@ fn payload_end(header: &ShardHeader) -> usize {
     header_bytes(header.payload_bytes as usize) + header.payload_bytes as usize
 }
 
-/// Zeroes what the record has behind its payload.
+/// Zeroes the padding after the payload.
 fn pad(header: &ShardHeader, memory: &mut [u8]) {
     if let Some(padding) = memory.get_mut(payload_end(header)..header.record_bytes()) {
         padding.fill(0);
@@ -167,14 +159,12 @@ fn check(memory: &[u8], bytes: usize) -> Result<ShardHeader, ShardError> {
     Ok(header)
 }
 
-/// A buried copy.
+/// Marks one copy of a shard as deleted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Tombstone {
-    /// Its name.
     pub key: ShardKey,
-    /// The life of the segment it lies in.
+    /// Generation of the segment that holds the copy.
     pub generation: u64,
-    /// Its sequence.
     pub sequence: u64,
 }
 
@@ -182,7 +172,7 @@ const MAGIC: [u8; 8] = *b"10-4gone";
 const VERSION: u16 = 1;
 const HEADER: std::ops::Range<usize> = 64..TABLE_OFFSET;
 const ENTRY_BYTES: usize = 56;
-/// Most entries of one tombstone record.
+/// Maximum number of entries per tombstone record.
 pub const TOMBSTONES_MAX: usize = (BLOCK_BYTES - TABLE_OFFSET) / ENTRY_BYTES;
 
 impl Tombstone {
@@ -207,7 +197,7 @@ impl Tombstone {
     }
 }
 
-/// A tombstone record of at most [`TOMBSTONES_MAX`] entries (more are left out), without its stamp.
+/// Encodes an unstamped tombstone record. Entries beyond [`TOMBSTONES_MAX`] are ignored.
 pub fn write_tombstones(entries: &[Tombstone]) -> AlignedBuffer {
     let mut block = AlignedBuffer::zeroed(BLOCK_BYTES);
     let entries = entries.get(..TOMBSTONES_MAX).unwrap_or(entries);
@@ -226,7 +216,7 @@ pub fn write_tombstones(entries: &[Tombstone]) -> AlignedBuffer {
     block
 }
 
-/// The entries of a tombstone record; `None` when the record is none.
+/// Decodes a tombstone record. Returns `None` if it is not a valid one.
 pub fn read_tombstones(record: &[u8]) -> Option<Vec<Tombstone>> {
     let (head, crc) = record.get(HEADER)?.split_at_checked(56)?;
     if crc64(head).to_le_bytes() != crc {

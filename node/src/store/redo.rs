@@ -1,7 +1,6 @@
-//! What a record of the log means to the index: a later copy of a shard takes the place of an earlier one, and a tombstone removes the copy that it names.
+//! Applies log records to the index: a later copy of a shard supersedes an earlier one, and a tombstone removes the copy that it identifies.
 //!
-//! Records are read in the order in which they were written. Invariant: to read one again changes nothing, as long as all that follow it are read again
-//! too; so whoever reads may begin anywhere before the first that the index lacks.
+//! Records are applied in write order. Invariant: reapplying a record is harmless as long as all later records are reapplied too, so replay may start anywhere before the first unindexed record.
 
 use super::index::{Index, IndexRow};
 use super::record::ShardKey;
@@ -9,18 +8,18 @@ use super::scan::{Entry, ScannedRecord};
 use super::space::State;
 use std::collections::BTreeMap;
 
-/// What changes by a record.
+/// The index changes for one record.
 #[derive(Default)]
 pub(super) struct Redo {
-    /// The copy that it is, if the index has no later one.
+    /// The record's copy, unless the index has a later one.
     pub(super) added: Option<(ShardKey, IndexRow)>,
-    /// The copy that this one takes the place of.
+    /// The older copy that it supersedes.
     replaced: Option<IndexRow>,
-    /// The later copy that the index has, or this very one.
+    /// The indexed copy, if it is this one or a later one.
     pub(super) newest: Option<(ShardKey, IndexRow)>,
-    /// Copies that it buries.
+    /// The copies that the record's tombstones delete.
     tombstoned: BTreeMap<ShardKey, IndexRow>,
-    /// The lives of segments that its tombstones refer to.
+    /// The segment generations that its tombstones refer to.
     tombstoned_generations: Vec<u64>,
 }
 
@@ -48,7 +47,7 @@ impl Redo {
         Ok(redo)
     }
 
-    /// Notes it in the index, and in the counts that belong to it.
+    /// Applies the changes to the index and the segments' live counts.
     pub(super) fn apply<F>(self, index: &Index, state: &mut State<F>, segment: u32) {
         let Self { added, replaced, tombstoned, tombstoned_generations, .. } = self;
         replaced.iter().chain(tombstoned.values()).for_each(|row| state.account(row, false));

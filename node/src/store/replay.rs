@@ -1,4 +1,4 @@
-//! Replaying the log: what segments hold beyond the last checkpoint is read into the index.
+//! Log replay: adds the records written after the last checkpoint to the index.
 
 use super::appender::BATCH_BYTES_MAX;
 use super::errors::OpenError;
@@ -13,18 +13,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use tenfour_types::record::RECORD_BYTES_MAX;
 
-/// A group commit is no longer: its records, of which the last begins before `BATCH_BYTES_MAX`.
+/// Maximum size of a group commit, whose last record starts before `BATCH_BYTES_MAX`.
 const LAST_GROUP_BYTES: u32 = (BATCH_BYTES_MAX + RECORD_BYTES_MAX) as u32;
 const REWRITE_CHUNK_BYTES: u32 = 1 << 20;
 
-/// Where the log ends, as far as it was read.
+/// The end of the log, as found by replay.
 pub(super) struct LogEnd {
     pub(super) number: u32,
     pub(super) offset: u32,
 }
 
-/// Writes what is there once more and flushes it. When a flush fails, the kernel forgets what it should have written: the next one succeeds
-/// and says nothing about it.
+/// Rewrites and flushes a range. After a failed flush, the kernel drops the dirty state, so a later flush would succeed without writing the data.
 fn rewrite<E: Engine>(engine: &mut E, file: &E::File, from: u32, to: u32) -> Result<(), OpenError> {
     let mut memory = AlignedBuffer::zeroed(REWRITE_CHUNK_BYTES as usize);
     for start in (from..to).step_by(REWRITE_CHUNK_BYTES as usize) {
@@ -38,8 +37,7 @@ fn rewrite<E: Engine>(engine: &mut E, file: &E::File, from: u32, to: u32) -> Res
     Ok(engine.flush(file)?)
 }
 
-/// Whether a checkpoint says nothing of a segment that it covers: that may hold shards which it does not count. One that holds nothing was left
-/// when there was no room to make it.
+/// Returns whether a segment covered by the checkpoint has no summary, and so may hold uncounted shards. Empty segments are ignored: they remain when the disk fills up during their creation.
 fn lacks_summaries<D: Disk>(
     disk: &D,
     segments: &BTreeMap<u32, Segment>,
@@ -57,18 +55,18 @@ fn lacks_summaries<D: Disk>(
     Ok(false)
 }
 
-/// What is read of a segment.
+/// The part of a segment to replay.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum ReplayRange {
-    /// What was written from this offset on, after the checkpoint.
+    /// The records from this offset on, which were written after the checkpoint.
     Log(u32),
-    /// All of it: what the index lacks by the checkpoint.
+    /// The whole segment, which is in the checkpoint's gap.
     Gap,
-    /// From this offset on, and only to find out where the log ends.
+    /// Scan from this offset, only to find the end of the log.
     LogEnd(u32),
 }
 
-/// The segments being read into the index.
+/// The state of a log replay.
 pub(super) struct Replay<'a, D: Disk> {
     disk: &'a D,
     engine: D::Engine,
@@ -80,7 +78,7 @@ pub(super) struct Replay<'a, D: Disk> {
 }
 
 impl<'a, D: Disk> Replay<'a, D> {
-    /// From the index's checkpoint on.
+    /// Prepares a replay from the index's checkpoint.
     pub(super) fn new(
         disk: &'a D,
         mut index: Index,
@@ -98,7 +96,7 @@ impl<'a, D: Disk> Replay<'a, D> {
         let mut unsummarised = BTreeSet::new();
         for (number, segment) in &mut segments {
             let order = segment.header.order;
-            // A count of another life of the segment says nothing about this one.
+            // A summary of another generation of the segment does not apply.
             let summary =
                 summaries.remove(number).filter(|summary| order <= from.order && summary.live.order == order);
             match summary {
@@ -116,21 +114,18 @@ impl<'a, D: Disk> Replay<'a, D> {
         (state.dirty, state.checkpoints_headers) = (unsummarised, generations_below.is_some());
         let gap = checkpoint.and_then(|checkpoint| checkpoint.gap);
         (state.gap, state.checkpointed_gap) = (gap, gap);
-        // Orders may have been given to lives that never began, on a full disk. The next start would take one that is given again for a life that
-        // the checkpoint knows.
+        // A full disk may have consumed orders for generations that never started. If one were reused, the next start would assume that the checkpoint covers it.
         state.next_order = state.next_order.max(generations_below.unwrap_or(0));
         Ok(Self { disk, engine: disk.engine()?, index, state, from, torn: Vec::new(), progress })
     }
 
-    /// Replays everything after the checkpoint, and what it says that the index lacks, in the order in which it was written. Where that is more than so many
-    /// segments, the index lacks them for now: only the end of the log is looked for, and what was written since a checkpoint that says so is replayed.
+    /// Replays the checkpoint's gap and everything after the checkpoint, in write order. If that is more than `segments_max` segments, they are left for backfill: this only finds the end of the log, and replays what followed a checkpoint that already has a gap.
     pub(super) fn run(&mut self, segments_max: usize) -> Result<Option<LogEnd>, OpenError> {
         let mut headers: Vec<SegmentHeader> =
             self.state.segments.values().map(|segment| segment.header).collect();
         headers.sort_unstable_by_key(|header| header.order);
         self.state.checkpointed_order = self.from.order;
-        // A segment may be made ahead and hold nothing: the one that can be torn is the last that does hold something, or the one
-        // that was appended to at the checkpoint.
+        // A preallocated segment may be empty. The one that may be torn is the last with records, or else the one that was active at the checkpoint.
         let first = headers.iter().position(|header| header.order == self.from.order).unwrap_or(0);
         let mut last = first;
         for (position, header) in headers.iter().enumerate().skip(first + 1).rev() {
@@ -144,8 +139,7 @@ impl<'a, D: Disk> Replay<'a, D> {
         let gap = self.state.gap;
         let is_in_gap = |order: u64| gap.is_some_and(|gap| gap.contains(order));
         headers.truncate(last + 1);
-        // The segment that was appended to at the checkpoint is lost, and nothing was written since: the log ends with the one before it. Without an end the
-        // next checkpoint would stand before all segments, and the start after it would count nothing in them: they would be written over.
+        // If the segment that was active at the checkpoint is lost and nothing was written since, the log ends with the previous segment. Without an end, the next checkpoint would precede all segments, and the following start would count them as empty and overwrite them.
         let before = headers.last().copied().filter(|header| header.order < self.from.order);
         headers.retain(|header| header.order >= self.from.order || is_in_gap(header.order));
         let is_deferred = headers.len() > segments_max;
@@ -167,11 +161,11 @@ impl<'a, D: Disk> Replay<'a, D> {
             }
             end = Some(LogEnd { number: header.number, offset });
         }
-        // Nothing goes behind its records: a start after a crash would not look for it there.
+        // Treat that segment as full: recovery would not look for records appended to it.
         Ok(before.map(|header| LogEnd { number: header.number, offset: header.segment_bytes }).or(end))
     }
 
-    /// From the checkpoint on the index lacks everything, up to the end of the log in this segment.
+    /// Records a gap from the checkpoint to the end of the log in the `newest` segment.
     fn defer_to_backfill(&mut self, newest: Option<&SegmentHeader>) -> Result<Option<LogEnd>, OpenError> {
         let Some(newest) = newest else { return Ok(None) };
         let from = if newest.order == self.from.order { self.from.offset } else { FIRST_RECORD };
@@ -189,7 +183,7 @@ impl<'a, D: Disk> Replay<'a, D> {
         Ok(scan.next_record().is_some())
     }
 
-    /// Flushes and reads one segment; returns where the next record may go.
+    /// Flushes and replays one segment. Returns the offset for the next record.
     fn replay_segment(
         &mut self,
         header: &SegmentHeader,
@@ -218,7 +212,7 @@ impl<'a, D: Disk> Replay<'a, D> {
             }
             if self.index.recent_rows() >= ROWS_BEFORE_CHECKPOINT && !may_be_torn {
                 let next_sequence = self.state.next_sequence;
-                // What follows a gap is in the index already, up to where it was before.
+                // While replaying a gap, keep the old position: the log after the gap is already indexed up to there.
                 let position = match part {
                     ReplayRange::Gap => self.from,
                     _ => Position { order: header.order, offset: end, next_sequence },

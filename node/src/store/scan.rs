@@ -1,12 +1,10 @@
-//! Reads a segment from its beginning, or from a checkpoint, and says which records it holds.
+//! Scans a segment for records, from its start or from a checkpoint position.
 //!
-//! A record counts when its stamp is of this life of the segment and of this place in it, its sequence is above those before it, its header
-//! agrees with the stamp and its block table with the digest. In the segment that was written last the payload is verified too: its last group
-//! commit may have been torn, and what is left of it must be erased, or a later rebuild, for which that segment is no longer the last,
-//! would take it for a shard. What cannot be read may be as good as ever, and is not taken for torn. Past damage the scan goes on block
-//! by block, so bit rot in one record costs that record only; no payload can hold what looks like a record, since nobody outside knows the life.
+//! A record is valid if its stamp matches the segment's generation and its own offset, its sequence is higher than those before it, its header agrees with the stamp, and its block table matches the digest. In the last segment written, payloads are verified too: its last group commit may be torn, and the remains must be erased, or a later rebuild, for which that segment is no longer the last, would accept them as shards. An unreadable record may be intact, so it is not treated as torn.
 //!
-//! Invariant: any bytes are scanned without a panic, and each block is passed over once.
+//! After damage, the scan continues block by block, so bit rot in one record loses only that record. A payload cannot imitate a record, since the generation is secret.
+//!
+//! Invariant: the scan never panics on any input, and visits each block once.
 
 use super::record::{ShardKey, Tombstone, read_tombstones};
 use super::segment::{FIRST_RECORD, SegmentHeader};
@@ -14,18 +12,18 @@ use crate::disk::{AlignedBuffer, BLOCK_BYTES, Engine, read_one};
 use tenfour_erasure::{crc64, verify_blocks};
 use tenfour_types::record::{RECORD_BYTES_MAX, ShardHeader, Stamp, header_bytes};
 
-/// What is read at once when only heads matter.
+/// Read size when only headers are needed.
 const WINDOW_BYTES: u32 = 64 << 10;
 const BLOCK: u32 = BLOCK_BYTES as u32;
 
-/// A record that was found.
+/// A record found by the scan.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct ScannedRecord {
     pub(super) offset: u32,
     pub(super) record_bytes: u32,
     pub(super) sequence: u64,
     pub(super) entry: Entry,
-    /// A shard whose payload was to be verified and cannot be read.
+    /// Set for a shard whose payload could not be read for verification.
     pub(super) is_unreadable: bool,
 }
 
@@ -33,7 +31,7 @@ pub(super) struct ScannedRecord {
 pub(super) enum Entry {
     Shard(ShardHeader),
     Tombstones(Vec<Tombstone>),
-    /// The head of a shard's record whose payload is not what it says.
+    /// A shard record whose payload does not match its header.
     Torn(ShardKey),
 }
 
@@ -41,13 +39,13 @@ pub(super) struct SegmentScanner<'a, E: Engine> {
     engine: &'a mut E,
     file: &'a E::File,
     segment: SegmentHeader,
-    /// Where the file ends, or the segment if that is sooner.
+    /// End of the file or of the segment, whichever comes first.
     end: u32,
     offset: u32,
     sequence_above: Option<u64>,
-    /// What lies behind the last record, and may be another, cannot be read.
+    /// A block after the last record, which may be another record, is unreadable.
     is_tail_unreadable: bool,
-    /// Some block cannot be read where a record may begin.
+    /// Some block at which a record may start is unreadable.
     has_unreadable: bool,
     verify_payloads: bool,
     window: AlignedBuffer,
@@ -84,7 +82,7 @@ impl<'a, E: Engine> SegmentScanner<'a, E> {
         }
     }
 
-    /// The next record, or what is left of one.
+    /// Returns the next record, which may be torn.
     pub(super) fn next_record(&mut self) -> Option<ScannedRecord> {
         while self.offset.checked_add(BLOCK).is_some_and(|end| end <= self.end) {
             match self.try_record() {
@@ -104,17 +102,17 @@ impl<'a, E: Engine> SegmentScanner<'a, E> {
         None
     }
 
-    /// Whether there may be records behind the last one that was found.
+    /// Returns whether unreadable records may follow the last one found.
     pub(super) fn is_tail_unreadable(&self) -> bool {
         self.is_tail_unreadable
     }
 
-    /// Whether there may be records that were passed over, since they cannot be read.
+    /// Returns whether the scan may have skipped unreadable records.
     pub(super) fn has_unreadable(&self) -> bool {
         self.has_unreadable
     }
 
-    /// The record that begins here.
+    /// Decodes the record at the current offset, if there is one.
     fn try_record(&mut self) -> Option<ScannedRecord> {
         let offset = self.offset;
         let Some(first) = self.bytes(offset, BLOCK) else {
@@ -150,7 +148,7 @@ impl<'a, E: Engine> SegmentScanner<'a, E> {
         Some(ScannedRecord { offset, record_bytes, sequence: stamp.sequence, entry, is_unreadable })
     }
 
-    /// `None` when it cannot be read.
+    /// Verifies a shard's payload. Returns `None` if it is unreadable.
     fn is_intact(&mut self, shard: &ShardHeader, offset: u32) -> Option<bool> {
         let record = self.bytes(offset, shard.record_bytes() as u32)?;
         let payload = shard.payload_bytes as usize;
@@ -161,7 +159,7 @@ impl<'a, E: Engine> SegmentScanner<'a, E> {
         })
     }
 
-    /// Bytes of the segment, by way of the window; `None` when they cannot be read.
+    /// Returns a range of the segment through the read window, or `None` if it is unreadable.
     fn bytes(&mut self, offset: u32, bytes: u32) -> Option<&[u8]> {
         let inside = offset >= self.window_start && offset + bytes <= self.window_start + self.window_bytes;
         if !inside {

@@ -1,64 +1,61 @@
-//! A segment: one file of records, appended to from its beginning to its end, and one life of it.
+//! Segment files and their headers. A segment is filled sequentially with records, and each use of the file is a new generation.
 //!
 //! ```text
-//!      0  magic "10-4segm" | 8 version u16 | 10 zero [6] | 16 life u64 | 24 order u64 | 32 floor u64 | 40 target's life u64 |
+//!      0  magic "10-4segm" | 8 version u16 | 10 zero [6] | 16 generation u64 | 24 order u64 | 32 min sequence u64 | 40 target generation u64 |
 //!     48  segment bytes u32 | 52 number u32 | 56 crc64, zeros up to 4096
-//!   4096  the same again
-//!   8192  records, one after the other
+//!   4096  a second copy
+//!   8192  records, back to back
 //! ```
 //!
-//! A life is a random number that is never told outside: no payload can hold what looks like a record of it. `order` counts the
-//! lives of the target; no record of this life has a sequence below `min_sequence`. Invariant: when a segment is recycled its two headers
-//! are written and flushed one after the other, so one of them is whole at any time.
+//! The generation is a random number that is never disclosed, so no payload can imitate one of its records. `order` counts the generations on the target; no record of this generation has a sequence below `min_sequence`. Invariant: when a segment is recycled, its two headers are written and flushed in turn, so one of them is always intact.
 
 use super::fields::Fields;
 use crate::disk::{AlignedBuffer, BLOCK_BYTES, Engine, Read};
 use std::io::{self, ErrorKind};
 use tenfour_erasure::crc64;
 
-/// Where the first record begins.
+/// Offset of the first record.
 pub const FIRST_RECORD: u32 = 2 * BLOCK_BYTES as u32;
 const MAGIC: [u8; 8] = *b"10-4segm";
 const VERSION: u16 = 1;
 const CRC_OFFSET: usize = 56;
 const FILE_PREFIX: &str = "segment-";
 
-/// What the head of a segment says.
+/// The header of a segment file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct SegmentHeader {
-    /// The life: random.
+    /// Random id of this use of the file.
     pub generation: u64,
-    /// Counts the lives of all segments of the target.
+    /// Position of this generation among those of all the target's segments.
     pub order: u64,
-    /// No record of this life has a lower sequence.
+    /// Lower bound for the sequences of this generation's records.
     pub min_sequence: u64,
-    /// The life of the target, from its superblock.
+    /// The target's generation, from its superblock.
     pub target_generation: u64,
-    /// Length of the segment.
     pub segment_bytes: u32,
-    /// The number in the file's name.
+    /// The number in the file name.
     pub number: u32,
 }
 
-/// The file's name.
+/// Returns the file name of a segment.
 pub fn file_name(number: u32) -> String {
     format!("{FILE_PREFIX}{number:08}")
 }
 
-/// The number in a file's name.
+/// Parses the segment number from a file name.
 pub fn number_of(name: &str) -> Option<u32> {
     let digits = name.strip_prefix(FILE_PREFIX).filter(|digits| digits.len() == 8)?;
-    // The parser of numbers would take a sign.
+    // `parse` alone would accept a sign.
     digits.bytes().all(|digit| digit.is_ascii_digit()).then(|| digits.parse().ok())?
 }
 
-/// Whether the name looks like a segment's.
+/// Returns whether `name` has the segment prefix.
 pub fn is_segment(name: &str) -> bool {
     name.starts_with(FILE_PREFIX)
 }
 
 impl SegmentHeader {
-    /// One copy, without the padding.
+    /// Encodes one copy of the header, without padding.
     pub fn to_bytes(self) -> [u8; 64] {
         let mut body = Vec::with_capacity(64);
         body.extend_from_slice(&MAGIC);
@@ -73,7 +70,7 @@ impl SegmentHeader {
         body.try_into().unwrap_or([0; 64])
     }
 
-    /// Reads one copy; `None` when it is damaged, none, or of a version that this build does not read.
+    /// Decodes one copy. Returns `None` if it is damaged, is not a header, or has an unsupported version.
     pub fn from_bytes(block: &[u8]) -> Option<Self> {
         let (body, crc) = block.get(..64)?.split_at_checked(CRC_OFFSET)?;
         if crc64(body).to_le_bytes() != crc {
@@ -94,7 +91,7 @@ impl SegmentHeader {
         (magic == MAGIC && version == VERSION).then_some(header)
     }
 
-    /// Writes both copies, each flushed before the next: after a crash one of them, old or new, is whole.
+    /// Writes and flushes the two copies in turn, so that after a crash one of them, old or new, is intact.
     pub(super) fn write<E: Engine>(&self, engine: &mut E, file: &E::File) -> io::Result<()> {
         let mut block = AlignedBuffer::zeroed(BLOCK_BYTES);
         for (dest, byte) in block.iter_mut().zip(self.to_bytes()) {
@@ -107,8 +104,7 @@ impl SegmentHeader {
         Ok(())
     }
 
-    /// Of each file the newer of the good copies; all are read side by side. When there is none, but one could not be read, that is the error:
-    /// it may be as good as ever.
+    /// Reads the files' headers concurrently, and returns the newer valid copy of each. If neither is valid and one is unreadable, returns the read error, since that copy may be intact.
     pub(super) fn read<E: Engine>(engine: &mut E, files: &[E::File]) -> Vec<io::Result<Option<Self>>> {
         let mut blocks = AlignedBuffer::zeroed(2 * files.len() * BLOCK_BYTES);
         let copies = files.iter().flat_map(|file| [(file, 0), (file, BLOCK_BYTES as u64)]);

@@ -1,6 +1,6 @@
-//! What the threads of one target share, and its one way to fail: poison.
+//! State shared by a target's threads, and poisoning, the only way in which a target fails.
 //!
-//! Invariant: once poisoned, a target acknowledges nothing, writes nothing and calls no copy whole until it is opened again.
+//! Invariant: until it is reopened, a poisoned target acknowledges nothing, writes nothing and reports no copy as intact.
 
 use super::errors::{OpenError, is_out_of_descriptors};
 use super::index::{Index, IndexRow, REBUILD_MESSAGE};
@@ -28,7 +28,7 @@ pub(super) struct Shared<D: Disk> {
     pub(super) index: Index,
     pub(super) space: Space<D::File>,
     pub(super) health: Arc<Health>,
-    /// How far the index is rebuilt, while it is.
+    /// Progress of the current index rebuild.
     pub(super) rebuild_progress: Progress,
 }
 
@@ -38,10 +38,10 @@ pub(super) struct Health {
     dir: PathBuf,
     pub(super) flushes: AtomicU64,
     pub(super) timing: DiskTimers,
-    /// Set by the first failure, and never unset: who finds the target out of service finds out why.
+    /// Set by the first failure and never cleared, so a poisoned target always has a reason.
     reason: OnceLock<String>,
     on_poison: OnPoison,
-    /// Stores and fetches that were asked for since it was opened.
+    /// Number of stores and fetches since the target was opened.
     pub(super) requests: AtomicU64,
 }
 
@@ -60,7 +60,7 @@ impl Health {
         self.reason.get().map(String::as_str)
     }
 
-    /// Takes the target out of service for good.
+    /// Takes the target out of service until it is reopened.
     pub(super) fn poison(&self, what: &str, reason: &dyn Display) {
         if self.reason.set(format!("{what}: {reason}")).is_ok() {
             let dir = self.dir.display();
@@ -80,7 +80,7 @@ pub(super) enum SuperblockError {
 }
 
 impl<D: Disk> Shared<D> {
-    /// Whether the folder is still the one that was opened, by its superblock's inode and link count.
+    /// Checks that the directory is still the one that was opened, using the superblock's inode and link count.
     pub(super) fn check_dir(&self) -> Result<(), SuperblockError> {
         match self.disk.identity(SUPERBLOCK) {
             Ok(identity) if identity == self.superblock_file.identity && identity.links == 1 => Ok(()),
@@ -91,21 +91,21 @@ impl<D: Disk> Shared<D> {
         }
     }
 
-    /// Looks for how many segment files the disk has room.
+    /// Recomputes how many more segment files fit on the disk.
     pub(super) fn update_file_capacity(&self) -> io::Result<()> {
         let free = self.disk.free_bytes()?;
         let segment_bytes = u64::from(self.space.segment_bytes);
         let index_bytes = self.index.disk_bytes();
-        // Nothing is known of one that is closed.
+        // The size of a closed or incomplete index is not representative.
         let is_incomplete = index_bytes == 0 || self.index.is_broken() || self.index.is_partial();
         let mut state = self.space.lock();
         if !is_incomplete {
             state.full_index_bytes = Some(index_bytes);
         }
-        // Segments in its place would leave no room for its rows, without which nothing can be deleted.
+        // Reserve the full index's size. Otherwise segments could take the space for its rows, without which nothing can be deleted.
         let expected = state.full_index_bytes;
         let expected = expected.unwrap_or_else(|| index_bytes + state.unindexed_rows_bytes(segment_bytes));
-        // The index grows with what is stored, and needs as much again while it merges its files.
+        // The index grows with the data, and needs its own size again while it merges files.
         let mut reserved = segment_bytes + index_bytes.max(expected);
         for head in [&state.active, &state.next].into_iter().flatten() {
             reserved += u64::from(head.limit).saturating_sub(self.disk.length(&head.file)?);
@@ -114,20 +114,20 @@ impl<D: Disk> Shared<D> {
         Ok(())
     }
 
-    /// Notes how many segments can begin a life, by the room on the disk too.
+    /// Updates the number of free segments, taking free disk space into account.
     pub(super) fn update_free_segments(&self) -> io::Result<()> {
         self.update_file_capacity()?;
         self.space.lock().update_free(&self.space);
         Ok(())
     }
 
-    /// Whether something may be written to the index: it would not get over an error.
+    /// Returns whether there is space for an index write. fjall does not recover from a failed one.
     pub(super) fn has_space_for_index(&self) -> bool {
         let needed = u64::from(self.space.segment_bytes) / 4;
         self.disk.free_bytes().is_ok_and(|free| free >= needed)
     }
 
-    /// What an index that cannot be read means: whoever asked may come back, when it can be read again or is rebuilt.
+    /// Handles an index read error. Usually returns a retryable error, since the index will become readable again or be rebuilt.
     pub(super) fn index_failed(&self, error: &fjall::Error) -> ShardError {
         if is_out_of_descriptors(error) {
             tracing::debug!(target_id = %self.health.target, %error, "the index is temporarily unreadable");
@@ -139,7 +139,7 @@ impl<D: Disk> Shared<D> {
         ShardError::Overloaded
     }
 
-    /// The index is damaged: it is left alone from now on, and maintenance begins another one.
+    /// Marks the index as damaged, which stops its use and has maintenance start a new one.
     pub(super) fn mark_index_broken(&self, error: &fjall::Error) {
         if self.index.mark_broken() {
             let dir = self.disk.index_dir();
@@ -149,8 +149,7 @@ impl<D: Disk> Shared<D> {
         }
     }
 
-    /// Where the copy lies; `NotFound` also for a row whose segment has begun another life. While the index lacks rows nobody knows that there is
-    /// none: whoever asked may come back.
+    /// Returns the copy's location. A row whose segment was recycled counts as `NotFound`. While the index is incomplete, absence is uncertain, so a miss returns the retryable `Overloaded`.
     pub(super) fn locate(&self, key: &ShardKey) -> Result<IndexRow, ShardError> {
         let generation = self.index.generation();
         match self.locate_indexed(key) {
@@ -161,7 +160,7 @@ impl<D: Disk> Shared<D> {
         }
     }
 
-    /// The same for who does not mind that there may be another copy, which the index does not list yet.
+    /// Like `locate`, but returns `NotFound` even if an unindexed copy may exist.
     pub(super) fn locate_indexed(&self, key: &ShardKey) -> Result<IndexRow, ShardError> {
         let row = self.health.timing.lookups.run(|| self.index.get(key));
         let row = row.map_err(|error| self.index_failed(&error))?.ok_or(ShardError::NotFound)?;
@@ -172,7 +171,7 @@ impl<D: Disk> Shared<D> {
         }
     }
 
-    /// The same; `None` when it is nowhere. An error when the index cannot be asked now.
+    /// Like `locate`, but returns `None` if there is no copy. Fails if the index is unavailable.
     pub(super) fn find(&self, key: &ShardKey) -> Result<Option<IndexRow>, ShardError> {
         match self.locate(key) {
             Ok(row) => Ok(Some(row)),
@@ -181,7 +180,7 @@ impl<D: Disk> Shared<D> {
         }
     }
 
-    /// Whether the segment still lives this life: nothing that it held then was written over.
+    /// Returns whether the segment still has this generation, so that none of its records was overwritten.
     pub(super) fn is_current_generation(&self, segment: u32, generation: u64) -> bool {
         self.space
             .lock()
@@ -190,7 +189,7 @@ impl<D: Disk> Shared<D> {
             .is_some_and(|segment| segment.header.generation == generation)
     }
 
-    /// The segment's file and its life.
+    /// Returns the segment's file and generation.
     pub(super) fn open_segment(&self, number: u32) -> io::Result<(Arc<D::File>, u64)> {
         let generation = self.space.lock().segments.get(&number).map(|segment| segment.header.generation);
         let generation = generation.ok_or(io::ErrorKind::NotFound)?;
@@ -203,12 +202,12 @@ impl<D: Disk> Shared<D> {
     }
 }
 
-/// Says in each line of the log which disk it is about, and where that is.
+/// Returns a span that adds the disk's id and directory to each log line.
 pub(super) fn target_span(target: TargetId, dir: &Path) -> tracing::Span {
     tracing::error_span!("disk", %target, folder = %dir.display())
 }
 
-/// Starts a named thread; when it panics, `fallen` is told of what.
+/// Spawns a named thread. If it panics, `on_panic` receives the message.
 pub(super) fn spawn(
     name: &str,
     health: &Health,
@@ -218,7 +217,7 @@ pub(super) fn spawn(
     let (target, span) = (health.target, target_span(health.target, &health.dir));
     let run = move || {
         let _span = span.entered();
-        // What the thread shares is behind locks that are free again, and the target is taken out of service.
+        // Unwinding is safe: shared state is behind locks that it releases, and the target is taken out of service.
         if let Err(panic) = catch_unwind(AssertUnwindSafe(run)) {
             let literal = panic.downcast_ref::<&str>().copied();
             on_panic(

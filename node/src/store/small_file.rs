@@ -3,7 +3,7 @@
 use crate::disk::{AlignedBuffer, BLOCK_BYTES, Disk, Engine};
 use std::io;
 
-/// Writes `bytes`, padded with zeros to whole blocks, to `draft`, and renames that to `name`. A crash leaves the old file or the new one.
+/// Writes `bytes`, zero-padded to whole blocks, to `temp_name`, and renames that to `name`. A crash leaves either the old file or the new one.
 pub(super) fn replace<D: Disk>(disk: &D, name: &str, temp_name: &str, bytes: &[u8]) -> io::Result<()> {
     if disk.list()?.iter().any(|found| found == temp_name) {
         disk.remove(temp_name)?;

@@ -1,13 +1,12 @@
-//! The superblock: whose folder this is. Two copies in one file, written once, when the target is created.
+//! The superblock identifies the target that a directory belongs to. Its file holds two copies, and is written once, when the target is created.
 //!
 //! ```text
 //!      0  magic "tenfour!" | 8 version u16 | 10 zero [6] | 16 cluster [16] | 32 target u32 | 36 node u32 |
-//!     40  life of the target u64 | 48 segment bytes u32 | 52 zero u32 | 56 crc64, zeros up to 4096
-//!   4096  the same again
+//!     40  target generation u64 | 48 segment bytes u32 | 52 zero u32 | 56 crc64, zeros up to 4096
+//!   4096  second copy
 //! ```
 //!
-//! Invariant: a folder without a superblock is never taken for a target that was there before; only [`create`] accepts it, and
-//! whoever calls that vouches that the target's id was never in use.
+//! Invariant: a directory without a superblock is never mistaken for an existing target. Only [`create`] accepts one, and its caller guarantees that the target id has never been used.
 
 use super::errors::OpenError;
 use super::fields::Fields;
@@ -18,38 +17,36 @@ use std::path::Path;
 use tenfour_erasure::crc64;
 use tenfour_types::{ClusterId, NodeId, TargetId};
 
-/// The superblock's file.
+/// File name of the superblock.
 pub const SUPERBLOCK: &str = "superblock";
 const MAGIC: [u8; 8] = *b"tenfour!";
 const VERSION: u16 = 1;
 const COPIES: usize = 2;
 const CRC_OFFSET: usize = 56;
 
-/// What a superblock says.
+/// Contents of a superblock.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Superblock {
-    /// The cluster.
     pub cluster: ClusterId,
-    /// The target.
     pub target: TargetId,
-    /// The node that it was created on.
+    /// The node on which the target was created.
     pub node: NodeId,
-    /// Random, made when the target is created: its segments and its index carry it too.
+    /// Chosen at random when the target is created. Its segments and index carry the same value.
     pub generation: u64,
     /// Length of every segment.
     pub segment_bytes: u32,
 }
 
-/// An open superblock: which file it is, and a lock on it.
+/// An open and locked superblock file.
 pub(super) struct OpenSuperblock<F> {
     pub(super) superblock: Superblock,
     pub(super) identity: FileIdentity,
-    /// Keeps the inode from being used for another file, and the lock.
+    /// Holds the lock, and keeps the inode number from being reused.
     _file: F,
 }
 
 impl Superblock {
-    /// One copy, without the padding.
+    /// Encodes one copy, without the padding.
     pub fn to_bytes(self) -> [u8; 64] {
         let mut body = Vec::with_capacity(64);
         body.extend_from_slice(&MAGIC);
@@ -65,7 +62,7 @@ impl Superblock {
         body.try_into().unwrap_or([0; 64])
     }
 
-    /// Reads one copy; `Ok(None)` when it is damaged or none.
+    /// Decodes one copy. Returns `Ok(None)` if it is damaged or not a superblock.
     pub fn from_bytes(block: &[u8]) -> Result<Option<Self>, OpenError> {
         let Some((body, crc)) = block.get(..64).and_then(|copy| copy.split_at_checked(CRC_OFFSET)) else {
             return Ok(None);
@@ -95,7 +92,7 @@ impl Superblock {
     }
 }
 
-/// What the superblock in a folder says, which need not be there. The target may be open meanwhile.
+/// Reads the superblock in `dir`, or returns `None` if there is none. Works while the target is open.
 pub fn superblock_of(dir: &Path) -> Result<Option<Superblock>, OpenError> {
     let read = || {
         let disk = RealDisk::open_plain(dir)?;
@@ -107,8 +104,7 @@ pub fn superblock_of(dir: &Path) -> Result<Option<Superblock>, OpenError> {
     }
 }
 
-/// Makes an empty folder a target. What a crash here leaves behind is a folder without a whole superblock and without segments,
-/// which may be created again.
+/// Initialises an empty directory as a target. A crash leaves a directory with no valid superblock and no segments, so creation can be retried.
 pub(super) fn create<D: Disk>(
     disk: &D,
     superblock: Superblock,
@@ -137,7 +133,7 @@ pub(super) fn create<D: Disk>(
     Ok(OpenSuperblock { superblock, identity: disk.identity(SUPERBLOCK)?, _file: file })
 }
 
-/// Opens the superblock of a target that was there before, and refuses any other.
+/// Opens the superblock of an existing target, and rejects it unless it has the expected identity.
 pub(super) fn open<D: Disk>(
     disk: &D,
     expected: (ClusterId, NodeId, TargetId),
@@ -160,7 +156,7 @@ pub(super) fn open<D: Disk>(
     Ok(OpenSuperblock { superblock, identity: disk.identity(SUPERBLOCK)?, _file: file })
 }
 
-/// The first good copy. When there is none, but one could not be read, that is the error: it may be as good as ever.
+/// Returns the first valid copy. If there is none and a read failed, returns that error, since the unread copy may be intact.
 fn read<D: Disk>(disk: &D, file: &D::File) -> Result<Option<Superblock>, OpenError> {
     let mut engine = disk.engine()?;
     let mut block = AlignedBuffer::zeroed(BLOCK_BYTES);

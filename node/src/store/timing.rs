@@ -1,4 +1,4 @@
-//! How long a disk takes for what it is told, and for how long it has been at it: one that hangs ends nothing that could be counted.
+//! Latency of disk operations, and the age of those in progress. A hung disk completes nothing, so latencies alone would not show it.
 
 use std::io;
 use std::sync::LazyLock;
@@ -8,14 +8,14 @@ use tenfour_types::metrics::{Histogram, HistogramSnapshot};
 
 static START: LazyLock<Instant> = LazyLock::new(Instant::now);
 
-/// Threads that read at once.
+/// Number of concurrent reader threads.
 const THREADS: usize = 2;
 
-/// One kind of work, which up to [`THREADS`] do at a time.
+/// Times one kind of operation, of which up to [`THREADS`] run at once.
 #[derive(Default)]
 pub(super) struct OpTimer {
     times: Histogram,
-    /// For each thread: when it began with what it does now, milliseconds after [`START`] and one more; 0 while it rests.
+    /// Per thread, the start of its current operation in milliseconds after [`START`], plus one; 0 while idle.
     since: [AtomicU64; THREADS],
 }
 
@@ -42,22 +42,22 @@ impl OpTimer {
         self.times.snapshot()
     }
 
-    /// For how long it has been at what it does now.
+    /// Returns the age of the oldest operation in progress.
     fn busy_ms(&self) -> u64 {
         let started = self.since.iter().map(|since| since.load(Ordering::Relaxed)).filter(|since| *since > 0);
         started.min().map_or(0, |since| now_ms().saturating_sub(since))
     }
 }
 
-/// All that a target's disk is told.
+/// Timers for all operations on a target's disk.
 #[derive(Default)]
 pub(super) struct DiskTimers {
     pub(super) writes: OpTimer,
     pub(super) flushes: OpTimer,
     pub(super) reads: OpTimer,
-    /// Looking into the index, which is on the disk too.
+    /// Index lookups; the index is on the same disk.
     pub(super) lookups: OpTimer,
-    /// Waiting for space that is written ahead, or for another segment.
+    /// Waits for zeroed space or for a new segment.
     pub(super) waits: OpTimer,
     pub(super) errors: AtomicU64,
 }
@@ -68,7 +68,7 @@ impl DiskTimers {
         all.map(OpTimer::busy_ms).into_iter().max().unwrap_or(0)
     }
 
-    /// Passes a result on, and counts it when it is the disk's error: a file that ends too early is none.
+    /// Returns `result`, counting it if it is a disk error. A truncated file does not count.
     pub(super) fn count_errors(&self, result: io::Result<()>) -> io::Result<()> {
         if result.as_ref().is_err_and(|error| error.kind() != io::ErrorKind::UnexpectedEof) {
             self.errors.fetch_add(1, Ordering::Relaxed);
@@ -88,7 +88,7 @@ mod tests {
         assert_eq!(timing.busy_ms(), 0);
         let seen = timing.flushes.run(|| {
             std::thread::sleep(Duration::from_millis(20));
-            // What another thread does meanwhile ends nothing.
+            // Another operation finishing does not hide the one in progress.
             timing.flushes.run(|| {});
             timing.busy_ms()
         });

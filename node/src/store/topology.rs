@@ -21,7 +21,7 @@ const MAGIC: [u8; 8] = *b"10-4topo";
 /// Far more than the addresses of the largest cluster need.
 pub(crate) const TOPOLOGY_BYTES_MAX: usize = 16 << 20;
 
-/// The topology that is stored in a directory, if that is a target of `cluster`. Blocks.
+/// Returns the topology stored in `dir`, if that is a target of `cluster`. Blocking.
 pub fn topology_of(dir: &Path, cluster: ClusterId) -> Option<Topology> {
     superblock_of(dir).ok()?.filter(|superblock| superblock.cluster == cluster)?;
     read(&RealDisk::open_plain(dir).ok()?)

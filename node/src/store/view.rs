@@ -1,4 +1,4 @@
-//! The shared state of a target as its handle sees it, whatever the type of the disk.
+//! Type-erased access to a target's shared state.
 
 use super::index::Page;
 use super::inventory::Inventory;
@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use tenfour_types::shard_service::{ShardError, Topology};
 
-/// What [`Target`] asks of the shared state, whatever the disk's type.
+/// The part of the shared state that [`Target`] uses, independent of the disk type.
 pub(super) trait TargetView: Inventory {
     fn health(&self) -> &Health;
     fn totals(&self) -> (u64, u64);
@@ -50,7 +50,7 @@ impl<D: Disk> TargetView for Arc<Shared<D>> {
     fn copies(&self, after: Option<ShardKey>, limit: usize) -> Result<Page, ShardError> {
         let generation = self.index.generation();
         let page = self.index.page(after, limit).map_err(|error| self.index_failed(&error))?;
-        // Who is told of some copies takes the others for gone.
+        // Never return a page from an incomplete index: the caller would treat the missing copies as lost.
         if self.index.was_complete_since(generation) { Ok(page) } else { Err(ShardError::Overloaded) }
     }
     fn metadata_incarnation(&self) -> io::Result<Option<MetadataIncarnation>> {

@@ -1,4 +1,4 @@
-//! Damage in an index, and patience with a target that mends it.
+//! Helpers to damage an index, and to wait while a target rebuilds it.
 
 use crate::support::TestTarget;
 use fjall::{Database, KeyspaceCreateOptions};
@@ -8,10 +8,10 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use tenfour_types::shard_service::ShardError;
 
-/// A damaged index is rebuilt within this, on any machine.
+/// Long enough to rebuild a damaged index on any machine.
 const REBUILD_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Asks until the target no longer says that it is to be asked later.
+/// Retries `operation` until the target stops returning `Overloaded`.
 pub fn retry_while_busy<T>(mut operation: impl FnMut() -> Result<T, ShardError>) -> Result<T, ShardError> {
     let started = Instant::now();
     loop {
@@ -25,7 +25,7 @@ pub fn retry_while_busy<T>(mut operation: impl FnMut() -> Result<T, ShardError>)
     }
 }
 
-/// The same, of a target that knows all that it holds when it answers: until then it may give what was deleted.
+/// Like `retry_while_busy`, but also waits for a complete index: during a rebuild, the target may return deleted shards.
 pub fn after_rebuild<T>(
     target: &TestTarget,
     mut operation: impl FnMut() -> Result<T, ShardError>,
@@ -37,7 +37,7 @@ pub fn after_rebuild<T>(
     })
 }
 
-/// Writes what fjall has in memory to its tables, as it does with much more of it; an error where they are damaged already.
+/// Flushes fjall's memtables to its tables, as it would under load. Fails if they are already damaged.
 pub fn flush(index: &Path, keyspaces: &[&str]) -> Result<(), fjall::Error> {
     let database = Database::builder(index).open()?;
     for name in keyspaces {
@@ -47,7 +47,7 @@ pub fn flush(index: &Path, keyspaces: &[&str]) -> Result<(), fjall::Error> {
     Ok(())
 }
 
-/// All files in a folder and those in it.
+/// Lists the files under `dir` recursively.
 pub fn files(dir: &Path) -> Vec<PathBuf> {
     let mut found = Vec::new();
     for entry in fs::read_dir(dir).unwrap() {
@@ -58,7 +58,7 @@ pub fn files(dir: &Path) -> Vec<PathBuf> {
     found
 }
 
-/// Flips 16 bytes, or as many as there are.
+/// Inverts up to 16 bytes at offset `at`.
 pub fn flip(path: &Path, at: u64) {
     let file = File::options().read(true).write(true).open(path).unwrap();
     let mut bytes = vec![0; 16.min(file.metadata().unwrap().len() - at) as usize];

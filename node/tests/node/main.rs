@@ -1,5 +1,5 @@
-//! This crate as others use it: all in one program, since each would link the same stack again.
-#![allow(clippy::unwrap_used)] // Also in the helpers, which are no tests themselves.
+//! Integration tests of this crate, in one binary to avoid linking the same dependencies repeatedly.
+#![allow(clippy::unwrap_used)] // Also for helper functions outside `#[test]`.
 
 mod damaged;
 mod model;

@@ -1,5 +1,4 @@
-//! A target against a model that is a map: random stores, deletions, reopenings, lost indexes and power cuts. What was acknowledged
-//! is there, what was not is whole or absent, and nothing else ever is.
+//! Model test of a target against a map, with random stores, deletions, reopens, lost indexes and power cuts. Acknowledged shards must be present, unacknowledged ones intact or absent, and no others may appear.
 
 use crate::damaged::{after_rebuild, files, flip, flush, retry_while_busy};
 use crate::support::{
@@ -24,17 +23,17 @@ const NUMBERS: u64 = 24;
 enum Step {
     Store(Vec<u64>),
     Delete(Vec<u64>),
-    /// An orderly close, then open; with or without the index.
+    /// A clean close and reopen, keeping or deleting the index.
     Reopen {
         index: bool,
     },
-    /// 16 bytes of a file of the index are flipped while the target is closed, or while it is open.
+    /// Inverts 16 bytes of an index file, while the target is closed or open.
     Flip {
         file: usize,
         at: u64,
         open: bool,
     },
-    /// Stores under way when the power goes: each unflushed block is there or not.
+    /// A power cut with stores in flight. Each unflushed block may or may not survive.
     PowerCut {
         in_flight: Vec<u64>,
         seed: u64,
@@ -46,7 +45,7 @@ enum Step {
 enum ShardState {
     Present,
     Absent,
-    /// Not acknowledged when the power went.
+    /// Not acknowledged before the power cut.
     Either,
 }
 
@@ -57,7 +56,7 @@ struct Model {
     old_index: Option<PathBuf>,
     copies: u32,
     level: Level,
-    /// Segments that a start reads before it serves the target.
+    /// Number of segments read at startup before the target serves requests.
     foreground_segments: usize,
 }
 
@@ -134,7 +133,7 @@ impl Model {
     fn flip(&mut self, file: usize, at: u64, is_open: bool) {
         self.target = None;
         let dir = self.fixture.index_dir();
-        // An error: it was damaged before, and nobody has noticed yet.
+        // Fails if earlier damage has not been detected yet.
         let _ = flush(&dir, &["rows", "meta"]);
         let before = if is_open { self.opened() } else { None };
         let files: Vec<_> = files(&dir).into_iter().filter(|path| length(path) > 0).collect();
@@ -192,7 +191,7 @@ impl Model {
 }
 
 impl Model {
-    /// What the index lists, a few at a time, is what is there.
+    /// Checks that paging through the index lists exactly the present shards.
     fn check_list(&self) {
         let mut listed = Vec::new();
         let mut after = None;
@@ -270,7 +269,7 @@ proptest! {
             target
         };
         for number in 0..NUMBERS {
-            // `fetch` compares what it gets.
+            // `fetch` verifies the bytes it returns.
             let found = fetch(&target, number, bytes_of(number));
             prop_assert!(matches!(found, Ok(()) | Err(ShardError::NotFound | ShardError::Damaged)), "{:?}", found);
             if found.is_err() {

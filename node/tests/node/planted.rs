@@ -1,5 +1,4 @@
-//! That a power cut finds acknowledgements which came too early, and names that nobody made durable: with the bugs planted, shards that were
-//! acknowledged are lost; without them none is.
+//! Checks that a simulated power cut detects premature acknowledgements and unsynced directory entries: acknowledged shards are lost with the bugs planted, and none without.
 
 use crate::support::{Fixture, create, fetch, open, run_in_subprocess, settings, store};
 use tenfour_types::bugs::{Bug, plant};
@@ -8,7 +7,7 @@ const BYTES: usize = 100_032;
 const SHARDS: u64 = 8;
 const LOST: &str = "acknowledged, and lost: ";
 
-/// Which bug is planted is the whole process's, so that each has one of its own.
+/// The planted bug is process-wide, so each case runs in its own subprocess.
 #[test]
 #[ignore = "started by the next one"]
 fn a_power_cut_with_the_bug_of_this_process() {

@@ -1,4 +1,4 @@
-//! Records, targets and waiting, for the tests of this crate.
+//! Shared test helpers for records, targets and waiting.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -17,7 +17,7 @@ pub const TARGET: TargetId = TargetId(7);
 pub const CLUSTER: ClusterId = ClusterId([9; 16]);
 pub const NODE: NodeId = NodeId(3);
 
-/// A payload that says whose it is: seeded bytes.
+/// Returns a pseudo-random payload seeded by `number`.
 pub fn payload(number: u64, bytes: usize) -> Vec<u8> {
     let mut state = number.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
     let mut buffer = vec![0; bytes];
@@ -77,7 +77,7 @@ pub fn open<D: Disk>(disk: D, settings: TargetSettings) -> Result<TestTarget, Op
     Target::open(disk, settings, Arc::new(|_| {}))
 }
 
-/// Opens a target that is served before more than so many segments are read, if its index lacks more.
+/// Opens a target, reading at most `foreground_segments` unindexed segments before serving. The rest are indexed in the background.
 pub fn open_early<D: Disk>(
     disk: D,
     settings: TargetSettings,
@@ -122,7 +122,7 @@ pub fn fetch_range(
     wait(&receiver)
 }
 
-/// Fetches a whole shard and compares it.
+/// Fetches a whole shard and checks its contents.
 pub fn fetch(target: &TestTarget, number: u64, bytes: usize) -> Result<(), ShardError> {
     let found = fetch_range(target, key(number, bytes), 0, bytes as u32)?;
     assert!(found == payload(number, bytes), "shard {number} has the wrong contents");
@@ -155,7 +155,7 @@ pub fn delete(target: &TestTarget, keys: Vec<ShardKey>) -> Result<(), ShardError
     wait(&receiver)
 }
 
-/// An empty disk in memory, with a folder of its own for the index.
+/// An empty in-memory disk, with a temporary directory for the index.
 pub struct Fixture {
     pub disk: FaultyDisk,
     pub dir: tempfile::TempDir,
@@ -169,8 +169,7 @@ impl Fixture {
         Self { disk, dir, index_dirs: 0 }
     }
 
-    /// Cuts the power: what was not flushed is gone, or not, as the seed says; the index starts from nothing, or from what it was
-    /// when it was copied last.
+    /// Simulates a power cut; `seed` decides which unflushed blocks survive. The index starts empty, or as a copy of `index_from`.
     pub fn cut_power(&mut self, seed: u64, index_from: Option<&Path>) {
         self.index_dirs += 1;
         let index = self.dir.path().join(format!("index-{}", self.index_dirs));
@@ -180,7 +179,7 @@ impl Fixture {
         self.disk = self.disk.after_power_cut(seed, &index);
     }
 
-    /// Waits until nothing is zeroed ahead any more: what happens to the disk next is a record's doing.
+    /// Waits until zeroing ahead has finished, so that the next disk operation belongs to a record.
     pub fn wait_until_idle(&self) {
         wait_until_idle(&self.disk);
     }
@@ -194,7 +193,7 @@ pub fn wait_until_idle(disk: &FaultyDisk) {
     wait_until_idle_for(disk, Duration::from_millis(30));
 }
 
-/// The same, where a thread that has not got its turn on a busy machine for so long must not be taken for one that has done its work.
+/// Waits until the disk has been idle for `quiet`. Use a longer period where a descheduled thread must not be mistaken for a finished one.
 pub fn wait_until_idle_for(disk: &FaultyDisk, quiet: Duration) {
     let mut counts = disk.counts();
     loop {
@@ -205,16 +204,16 @@ pub fn wait_until_idle_for(disk: &FaultyDisk, quiet: Duration) {
     }
 }
 
-/// Removes the folder of a target that runs, and so may make a file in it meanwhile.
+/// Removes the directory of a running target, retrying if the target creates a file meanwhile.
 pub fn remove_dir(dir: &Path) {
     while let Err(error) = std::fs::remove_dir_all(dir) {
         assert_eq!(error.kind(), std::io::ErrorKind::DirectoryNotEmpty, "{error}");
     }
 }
 
-/// Runs one ignored test where what it does to its process hurts nobody else; what it said.
+/// Runs an ignored test in its own process, isolating its process-wide changes. Returns its standard output.
 pub fn run_in_subprocess(test: &str, variables: &[(&str, &str)]) -> String {
-    // Writing beyond the length that a file may have is to be an error.
+    // Ignore SIGXFSZ, so that exceeding the file size limit returns an error.
     let mut shell = std::process::Command::new("sh");
     shell.args(["-c", "trap '' XFSZ; exec \"$@\"", "sh"]).arg(std::env::current_exe().unwrap());
     shell.args([test, "--exact", "--ignored", "--nocapture"]).envs(variables.iter().copied());

@@ -1,7 +1,6 @@
-//! Connections to a message broker, each used by one message at a time.
+//! A pool of connections to a message broker, each used by one message at a time.
 //!
-//! Whatever the broker responds therefore belongs to that message. A connection returns to the pool only after a success, so one that failed, hung
-//! or was cancelled halfway through a request is never used again.
+//! Any response from the broker therefore belongs to that message. A connection returns to the pool only after a success, so one that failed, hung or was cancelled mid-request is never reused.
 
 use super::{SendError, with_timeout};
 use futures::future::select_ok;

@@ -67,7 +67,7 @@ impl Kafka {
         leader.send(&request).await
     }
 
-    /// The partition of a key, and its leader.
+    /// Returns the partition for a key, and the connection pool of its leader.
     async fn route(&self, key: &str) -> Result<(i32, Arc<Pool<Broker>>), SendError> {
         let mut routes = self.routes.lock().await;
         let failed = *self.failed.lock();

@@ -1,6 +1,6 @@
-//! Where events are sent: webhooks, NATS and Kafka, as the gateway's configuration names them.
+//! Event notification targets: the webhooks, NATS subjects and Kafka topics in the gateway's configuration.
 //!
-//! A message counts as delivered when its target has said that it has it.
+//! A message counts as delivered once its target has acknowledged it.
 
 mod connections;
 mod kafka;
@@ -19,49 +19,47 @@ use thiserror::Error;
 use tokio::time::timeout;
 use webhook::Webhook;
 
-/// A target has so long to take one message.
+/// Timeout for sending one message.
 const SEND_TIMEOUT: Duration = Duration::from_secs(10);
-/// Longest name of a target.
+/// Maximum length of a target name.
 const NAME_MAX: usize = 64;
 
-/// Targets, and what events say of where they come from.
+/// Configuration of event notifications.
 #[derive(Clone, Debug, Default)]
 pub struct EventsConfig {
-    /// The region that clients sign for.
+    /// The region that clients sign for, which events report as their origin.
     pub region: String,
-    /// The targets, by their names.
+    /// The targets, with their names.
     pub targets: Vec<(String, EventTarget)>,
 }
 
-/// Where events go.
+/// A destination for events.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum EventTarget {
-    /// A POST for each event.
+    /// Sends one HTTP POST per event.
     Webhook {
-        /// Where to, `http://` or `https://`.
+        /// An `http://` or `https://` URL.
         url: String,
         /// Sent as `Authorization: Bearer`.
         token: Option<Token>,
     },
-    /// A message for each event.
+    /// Publishes one NATS message per event.
     Nats {
-        /// `nats://HOST:PORT`, or several with commas between them.
+        /// `nats://HOST:PORT`, or a comma-separated list of such addresses.
         address: String,
-        /// The subject.
         subject: String,
-        /// A stream of JetStream keeps them: it says so of each.
+        /// Whether a JetStream stream stores the subject and acknowledges each message.
         jetstream: bool,
     },
-    /// A record for each event.
+    /// Produces one Kafka record per event.
     Kafka {
-        /// Some of the brokers, `HOST:PORT`.
+        /// Bootstrap brokers, as `HOST:PORT`.
         brokers: Vec<String>,
-        /// The topic.
         topic: String,
     },
 }
 
-/// What a webhook is told to know who calls.
+/// A bearer token that authenticates the gateway to a webhook. Redacted in `Debug` output.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Token(pub String);
 
@@ -72,7 +70,7 @@ impl fmt::Debug for Token {
 }
 
 impl EventTarget {
-    /// The last part of its ARN.
+    /// Returns the target type, which is the last component of its ARN.
     pub const fn kind(&self) -> &'static str {
         match self {
             Self::Webhook { .. } => "webhook",
@@ -82,19 +80,16 @@ impl EventTarget {
     }
 }
 
-/// A configuration that cannot be meant.
+/// An invalid event configuration.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum EventsConfigError {
-    /// A name that an ARN cannot have.
+    /// The target name cannot be used in an ARN.
     #[error("events: invalid target name {0:?}: must be 1 to 64 letters, digits, `-` or `_`")]
     Name(String),
-    /// Two of one name.
     #[error("events: duplicate target name {0:?}")]
     DuplicateName(String),
-    /// Not a URL that can be called.
     #[error("events: invalid URL {0:?}: must start with http:// or https://")]
     Url(String),
-    /// A token that no header can carry.
     #[error("events: the token for {0:?} contains characters that are not allowed in an HTTP header")]
     Token(String),
 }
@@ -116,7 +111,7 @@ impl SendError {
         Self { is_rejection: true, ..Self::new(error) }
     }
 
-    /// Whether the target was there and did not want it: then it will not want it later, unless it wants nothing now.
+    /// Returns whether the target responded and rejected the event. Retrying will not help, unless the target is currently rejecting all events.
     pub fn is_rejection(&self) -> bool {
         self.is_rejection
     }
@@ -128,7 +123,7 @@ enum Sender {
     Kafka(Kafka),
 }
 
-/// The targets that this gateway knows. Connections are made when they are needed.
+/// The gateway's configured event targets. Connections are opened on demand.
 #[derive(Default)]
 pub struct EventTargets {
     region: String,
@@ -136,7 +131,6 @@ pub struct EventTargets {
 }
 
 impl EventTargets {
-    /// By a configuration.
     pub fn new(config: &EventsConfig) -> Result<Self, EventsConfigError> {
         let mut targets = BTreeMap::new();
         for (name, target) in &config.targets {
@@ -158,7 +152,7 @@ impl EventTargets {
         Ok(Self { region: config.region.clone(), targets })
     }
 
-    /// The region that events name.
+    /// Returns the region reported in events.
     pub fn region(&self) -> &str {
         &self.region
     }
@@ -173,7 +167,7 @@ impl EventTargets {
         self.targets.get(name).is_some_and(|(known, _)| *known == kind)
     }
 
-    /// Delivers a message. Messages with the same key are in order, when each is sent after the one before was delivered.
+    /// Delivers a message. Messages with the same key stay in order, provided that each is sent after the previous one was delivered.
     pub async fn send(&self, name: &str, key: &str, message: Bytes) -> Result<(), SendError> {
         let Some((_, sender)) = self.targets.get(name) else {
             return Err(SendError::new(format!("the gateway's configuration has no target {name:?}")));

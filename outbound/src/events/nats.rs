@@ -1,8 +1,6 @@
 //! Publishes events to NATS: <https://docs.nats.io/reference/reference-protocols/nats-protocol>.
 //!
-//! Core NATS does not acknowledge messages, but a server handles the operations of a connection in order. Each `PUB` is therefore followed by a
-//! `PING`: the message was accepted if the `PONG` arrives with no `-ERR` before it. This needs no permission but to publish to the subject. With
-//! JetStream, the stream's reply is the acknowledgement.
+//! Core NATS does not acknowledge messages, but a server handles the operations of a connection in order. Each `PUB` is therefore followed by a `PING`: the message was accepted if the `PONG` arrives with no `-ERR` before it. This requires only the permission to publish to the subject. With JetStream, the stream's reply is the acknowledgement.
 
 use super::SendError;
 use super::connections::{Protocol, dial, first_success};
@@ -22,7 +20,7 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::pki_types::ServerName;
 
 const DEFAULT_PORT: u16 = 4222;
-/// Longest protocol line, and longest reply.
+/// Maximum size of a protocol line or reply.
 const RESPONSE_BYTES_MAX: usize = 64 << 10;
 
 pub(super) struct Nats {
@@ -38,7 +36,7 @@ pub(super) struct Nats {
 struct Server {
     /// `HOST:PORT`.
     address: String,
-    /// The name that its certificate must have.
+    /// The name to verify in the server's TLS certificate.
     name: String,
     requires_tls: bool,
     /// `USER:PASSWORD` or a token, percent-encoded.

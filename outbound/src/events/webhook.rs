@@ -1,4 +1,4 @@
-//! Events as POSTs.
+//! Delivers events to a webhook as HTTP POST requests.
 
 use super::{EventsConfigError, SendError, Token};
 use crate::http_client::{HttpClient, Options};
@@ -8,7 +8,7 @@ use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HeaderValue, USER_AGENT};
 use hyper::{Method, Request, StatusCode, Uri};
 use std::sync::OnceLock;
 
-/// Of an answer, so much is read, so that its connection can serve the next event.
+/// Maximum response body that is drained so that the connection can be reused.
 const RESPONSE_BYTES_MAX: usize = 64 << 10;
 
 /// An HTTP endpoint that receives messages as POST requests.
@@ -35,7 +35,7 @@ impl Webhook {
         })
     }
 
-    /// Whatever status begins with 2 says that it was taken.
+    /// Posts a message. Any 2xx status counts as delivered.
     pub async fn send(&self, message: Bytes) -> Result<(), SendError> {
         let mut request = Request::new(Full::new(message));
         (*request.method_mut(), *request.uri_mut()) = (Method::POST, self.url.clone());
@@ -58,7 +58,7 @@ impl Webhook {
         let reason = format!("the webhook responded with {status}");
         match status {
             _ if status.is_success() => Ok(()),
-            // What it says of the moment, and not of the event.
+            // These statuses are transient, and do not reject the event itself.
             StatusCode::REQUEST_TIMEOUT | StatusCode::TOO_EARLY | StatusCode::TOO_MANY_REQUESTS => {
                 Err(SendError::new(reason))
             }

@@ -1,4 +1,4 @@
-//! Differences between cluster maps, over maps that chance makes and changes: applied, they give the later map byte for byte.
+//! Property tests: applying the delta between random cluster maps reproduces the later map byte for byte.
 
 use proptest::prelude::*;
 use std::collections::BTreeMap;
@@ -39,7 +39,7 @@ fn map() -> impl Strategy<Value = ClusterMap> {
     )
 }
 
-/// A change of a few things.
+/// Generates a map that differs slightly from `old`.
 fn changed(old: ClusterMap) -> impl Strategy<Value = ClusterMap> {
     let nodes = prop::collection::btree_map((0..12_u32).prop_map(NodeId), prop::option::of(node()), 0..3);
     let slots = prop::collection::vec((any::<prop::sample::Index>(), 0..14_usize, slot()), 0..4);

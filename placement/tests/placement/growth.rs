@@ -1,4 +1,4 @@
-//! A cluster that grows, shrinks and changes its weights step by step, as the balancer moves it: against counts made here.
+//! Tests stepwise growth, shrinking and reweighting, as the balancer performs them, against independently computed counts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use tenfour_placement::{
@@ -22,7 +22,7 @@ fn cluster(nodes: u32, racks: u32) -> ClusterMap {
     map
 }
 
-/// The fewest losses that a row survives, by where its slots are.
+/// Returns the lowest node tolerance of any row, based on the slots' targets.
 fn min_tolerance(map: &ClusterMap) -> Option<usize> {
     let survives = |row: &tenfour_placement::PlacementGroup| {
         node_tolerance(row.slots.iter().filter_map(|slot| map.node_of(slot.target)))
@@ -38,7 +38,7 @@ fn loads(map: &ClusterMap) -> BTreeMap<TargetId, usize> {
     loads
 }
 
-/// Steps until nothing is left; each is whole before the next begins. Returns how many slots moved, and in how many steps.
+/// Applies batches of moves until none remain, repairing each before the next. Returns the number of moved slots and of batches.
 fn settle(map: &mut ClusterMap, max_concurrent: usize, may_narrow: bool) -> (usize, usize) {
     let (mut moved, mut steps) = (0, 0);
     loop {

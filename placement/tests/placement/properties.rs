@@ -1,5 +1,4 @@
-//! What placement promises, checked on clusters of every small size and on random ones, against counts made here and not by
-//! the code under test.
+//! Tests placement's guarantees on clusters of every small size and on random ones, against independently computed counts.
 
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
@@ -12,7 +11,7 @@ use tenfour_types::{Epoch, GroupId, Level, NodeId, ShardIndex, TargetId};
 
 const TOTAL: usize = 14;
 
-/// A cluster of nodes with so many targets each, node *i* in rack *i* mod `racks`, all of weight 1000.
+/// Returns a cluster with the given number of targets per node. Node *i* is in rack *i* mod `racks`, and all weights are 1000.
 fn cluster(targets_of_nodes: &[u32], racks: u32) -> ClusterMap {
     let mut map = ClusterMap { epoch: Epoch(1), ..ClusterMap::default() };
     for (node, &targets) in targets_of_nodes.iter().enumerate() {
@@ -30,7 +29,7 @@ fn add_node(map: &mut ClusterMap, id: u32, rack: &str, targets: u32) {
     }
 }
 
-/// Shards of a row by some domain of their targets, most first.
+/// Returns a row's shard count per failure domain, in descending order.
 fn shape<D: Ord>(targets: impl IntoIterator<Item = TargetId>, domain: impl Fn(TargetId) -> D) -> Vec<usize> {
     let mut counts = BTreeMap::new();
     for target in targets {
@@ -45,7 +44,7 @@ fn targets(row: &PlacementGroup) -> Vec<TargetId> {
     row.slots.iter().map(|slot| slot.target).collect()
 }
 
-/// `shards` over `domains` as evenly as can be.
+/// Distributes `shards` over `domains` as evenly as possible.
 fn even(shards: usize, domains: usize) -> Vec<usize> {
     let mut shape: Vec<usize> =
         (0..domains).map(|domain| shards / domains + usize::from(domain < shards % domains)).collect();
@@ -61,7 +60,7 @@ fn loads(map: &ClusterMap, rows: &[PlacementGroup]) -> BTreeMap<TargetId, usize>
     loads
 }
 
-/// How far the worst target is from its share, as a fraction of it; a target's share is by weight.
+/// Returns the largest relative deviation of a target's load from its weighted share.
 fn imbalance(map: &ClusterMap, rows: &[PlacementGroup]) -> f64 {
     let usable =
         |target: &Target| target.state == TargetState::Up && map.nodes[&target.node].state != NodeState::Out;
@@ -185,7 +184,7 @@ fn every_target_shares_rows_with_nearly_every_other() {
     assert!(least(&map) > 90, "mixed weights: {}", least(&map));
 }
 
-/// Moves a table to a map, checks that it is as good as a new plan, and returns the slots moved.
+/// Rebalances a table for `map`, and checks that the result is as good as a new plan. Returns it and the number of moved slots.
 fn rebalance_and_check(
     old: &[PlacementGroup],
     map: &ClusterMap,
@@ -297,7 +296,7 @@ fn growth_to_twenty_nodes_stays_spread_and_balanced() {
     for node in 1..20 {
         add_node(&mut map, node, &format!("rack{node}"), 14);
         rows = rebalance_and_check(&rows, &map, &format!("{} nodes", node + 1)).0;
-        // Repair is done: every slot is whole.
+        // Simulate the completion of repair.
         rows.iter_mut().flat_map(|row| &mut row.slots).for_each(|slot| slot.sources.clear());
     }
     for row in &rows {
@@ -365,14 +364,14 @@ fn the_default_number_of_groups_is_a_bounded_power_of_two() {
     assert_eq!(recommended(Level(3)), [128, 8192, 16_384, 17_408, 131_072]);
 }
 
-/// One number for all targets and sources of a table.
+/// Hashes all targets and sources of a table.
 fn digest(rows: &[PlacementGroup]) -> u64 {
     let slots = rows.iter().flat_map(|row| &row.slots);
     let ids = slots.flat_map(|slot| std::iter::once(&slot.target).chain(&slot.sources));
     ids.fold(0xcbf2_9ce4_8422_2325, |mixed: u64, id| (mixed ^ u64::from(id.0)).wrapping_mul(0x0100_0000_01b3))
 }
 
-/// Replicas of several versions lay, refill and balance the groups of one cluster, and each has to come to the same.
+/// Replicas of different versions plan, refill and rebalance the same cluster, and must get identical results.
 #[test]
 fn plan_matches_first_release() {
     let clusters = [
@@ -433,7 +432,7 @@ fn indexes(positions: &[usize]) -> Vec<ShardIndex> {
     positions.iter().map(|&position| ShardIndex::new(position).expect("below 14")).collect()
 }
 
-/// Substitutes for some shards of a row, whose own targets come last; the nodes of what is to be avoided count as used once more.
+/// Chooses substitutes for some shards of a row, using their own targets only as a last resort. Targets in `avoid` are never chosen, and their nodes count as holding one more shard.
 fn substitutes(
     map: &ClusterMap,
     group: GroupId,
@@ -567,7 +566,7 @@ proptest! {
 
     #[test]
     fn a_node_that_leaves_any_cluster_moves_little_more_than_its_own_slots(map in any_cluster(), which: prop::sample::Index) {
-        // With weights of all kinds the others' shares shift as well, and more has to move.
+        // Use equal weights: with mixed ones, the other shares shift too and more slots have to move.
         let mut map = map;
         map.targets.values_mut().for_each(|target| target.weight = 1);
         let old = plan(&map, 128);
@@ -614,7 +613,7 @@ proptest! {
                     prop_assert!(map.is_usable(target));
                     all[index.get()] = target;
                 }
-                // No single substitute could go to a node (or, on nodes equally full, a target) with two shards less.
+                // No substitute could move to a node with two fewer shards, or to such a target on the same node.
                 let on_node = |node| all.iter().filter(|&&target| map.node_of(target) == node).count();
                 let on_target = |id| all.iter().filter(|&&target| target == id).count();
                 for &(_, chosen) in &substitutes {

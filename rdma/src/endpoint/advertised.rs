@@ -1,33 +1,30 @@
-//! Where a process tells others that it listens: its endpoint, and for `shm` on which host.
+//! The endpoints that a process advertises to its peers. For `shm`, they include the host's identity.
 //!
 //! ```text
 //! shm@41d6a3c8b2f0917e:/run/tenfour/node.sock     tcp:10.0.0.4:9201     verbs:10.0.0.4:9201
 //! ```
 //!
-//! The path of a socket means something on one host only. The host's identity keeps others from trying it: a socket may exist at
-//! the same path there, by accident. It is a hint, not a proof: what proves that the right process was reached is the key in the
-//! handshake, and what its service asks before it lets a peer in.
+//! A socket path is meaningful on one host only. The host id keeps other hosts from trying it, since an unrelated socket may exist at the same path there. It is only a hint: the peer is authenticated by the key in the handshake, and by the service's own checks before it accepts a connection.
 
 use crate::{Endpoint, EndpointError};
 use std::fmt;
 use std::str::FromStr;
 use std::sync::OnceLock;
 
-/// One running kernel: processes that share it can share memory.
+/// Identifies a running kernel. Processes with the same id can share memory.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct HostId(u64);
 
-/// An endpoint as others are told of it.
+/// An endpoint as advertised to peers.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Advertised {
-    /// Where.
     pub endpoint: Endpoint,
-    /// On which host; `None` for endpoints that do not depend on it, or when it is not known.
+    /// `None` if the endpoint does not depend on the host, or the host is unknown.
     pub host: Option<HostId>,
 }
 
 impl HostId {
-    /// This host, as long as it is up: made from the kernel's boot id. `None` where the kernel tells none.
+    /// Returns this host's id, derived from the kernel's boot id and valid until reboot. `None` if the kernel provides none.
     pub fn current() -> Option<Self> {
         static THIS_HOST: OnceLock<Option<HostId>> = OnceLock::new();
         *THIS_HOST.get_or_init(|| {
@@ -39,7 +36,7 @@ impl HostId {
 }
 
 impl Advertised {
-    /// What this process tells of an endpoint that it listens at.
+    /// Returns the advertised form of an endpoint that this process listens on.
     pub fn local(endpoint: Endpoint) -> Self {
         let host = match endpoint {
             Endpoint::Shm(_) => HostId::current(),
@@ -48,7 +45,7 @@ impl Advertised {
         Self { endpoint, host }
     }
 
-    /// Whether it makes sense to try it from this host.
+    /// Whether the endpoint is worth trying from this host.
     pub fn is_reachable(&self) -> bool {
         self.host.is_none() || self.host == HostId::current()
     }

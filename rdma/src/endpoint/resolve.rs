@@ -1,7 +1,6 @@
-//! Names of hosts, looked up for each connection: a container that was started again may have another address.
+//! Host name resolution. Names are resolved for each connection, since a restarted container may have a new address.
 //!
-//! The system's resolver may take many seconds, and cannot be interrupted. So one lookup of a name runs at a time, however many wait for it;
-//! and while it fails, or is late, the addresses that it gave last still count: who is connected to must prove who it is anyway.
+//! The system resolver may take many seconds and cannot be interrupted, so concurrent callers share one lookup per name. If it fails or is slow, the last known addresses are used. That is safe because the peer must authenticate anyway.
 
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -14,14 +13,13 @@ use tokio::net::{TcpStream, lookup_host};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-/// After so long the addresses that were found last are used.
+/// How long to wait for a lookup before using the last known addresses.
 const CACHE_FALLBACK_AFTER: Duration = Duration::from_millis(500);
-/// Names that are remembered.
+/// Maximum number of cached names.
 const CACHE_ENTRIES_MAX: usize = 4096;
 
 static CACHE: Mutex<BTreeMap<String, CacheEntry>> = Mutex::new(BTreeMap::new());
 
-/// What a lookup found, or why it failed.
 type LookupResult = Result<Vec<IpAddr>, LookupError>;
 
 #[derive(Debug, Clone, thiserror::Error)]
@@ -34,13 +32,13 @@ enum LookupError {
     Cancelled,
 }
 
-/// A name that was looked up before.
+/// The latest lookup of a name, and its last known addresses.
 struct CacheEntry {
     running: watch::Receiver<Option<LookupResult>>,
     last: Vec<IpAddr>,
 }
 
-/// The addresses of a host, in the order in which they are to be tried; never none.
+/// Returns a host's addresses in the order to try them. The list is never empty.
 pub async fn resolve(name: &HostName) -> io::Result<Vec<SocketAddr>> {
     resolve_with(name, system_lookup).await
 }
@@ -59,8 +57,7 @@ async fn resolve_with<F: Future<Output = LookupResult> + Send + 'static>(
     Ok(found.into_iter().map(|address| SocketAddr::new(address, name.port())).collect())
 }
 
-/// A connection to the first of a host's addresses that takes one. Each gets its share of the time: one that takes packets and answers none must not
-/// cost all of it.
+/// Connects to the first of a host's addresses that accepts. The timeout is split among them, so that one that drops packets cannot use all of it.
 pub async fn connect_stream(to: &HostPort, timeout: Duration) -> io::Result<TcpStream> {
     match to {
         HostPort::Ip(address) => TcpStream::connect(address).await,
@@ -85,9 +82,7 @@ async fn connect_first<T, F: Future<Output = io::Result<T>>>(
     connected
 }
 
-/// Where to listen under a name that others look up for themselves. Many systems give their own name a loopback address (Debian's `/etc/hosts`: 127.0.1.1),
-/// which no other machine reaches, and by which this one finds itself. Where the machine's own name has no other address, it is listened at all of the
-/// machine's. Any other name that stands for a loopback address alone may mean just that: it is refused.
+/// Returns the addresses to listen on for a name that peers resolve themselves. Many systems map their own name to a loopback address (127.0.1.1 in Debian's `/etc/hosts`), which other machines cannot reach. If the machine's own name has no other address, the result is the wildcard address. Any other name with only loopback addresses is rejected, because it may be meant to stay local.
 pub fn listen_addresses_for_name(name: &str, found: Vec<IpAddr>) -> io::Result<Vec<IpAddr>> {
     listen_addresses_on_host(&rustix::system::uname().nodename().to_string_lossy(), name, found)
 }
@@ -111,7 +106,7 @@ fn listen_addresses_on_host(machine: &str, name: &str, found: Vec<IpAddr>) -> io
     })
 }
 
-/// Those of a name's addresses at which other machines reach this one. Loopback addresses count for `localhost` alone.
+/// Returns the addresses of a name that other machines can reach. Loopback addresses are accepted only for `localhost`.
 pub fn reachable_addresses(name: &str, found: Vec<IpAddr>) -> io::Result<Vec<IpAddr>> {
     let is_local = name.to_ascii_lowercase().contains("localhost");
     let (loopback, others): (Vec<_>, Vec<_>) =
@@ -147,7 +142,7 @@ async fn system_lookup(name: String) -> LookupResult {
     if found.is_empty() { Err(LookupError::NoAddress) } else { Ok(found) }
 }
 
-/// Joins the lookup that runs, or begins one; with it come the addresses that were found last.
+/// Joins the running lookup of a name, or starts one. Also returns the last known addresses.
 fn start_lookup<F: Future<Output = LookupResult> + Send + 'static>(
     name: &str,
     resolver: impl FnOnce(String) -> F,
@@ -155,7 +150,7 @@ fn start_lookup<F: Future<Output = LookupResult> + Send + 'static>(
     let mut names = CACHE.lock();
     let known = names.get(name);
     let last = known.map(|known| known.last.clone()).unwrap_or_default();
-    // One whose runtime has ended tells nothing any more.
+    // A lookup whose runtime has shut down will never finish.
     let is_running =
         |known: &&CacheEntry| known.running.borrow().is_none() && known.running.has_changed().is_ok();
     if let Some(known) = known.filter(is_running) {
@@ -247,7 +242,7 @@ mod tests {
             assert_eq!(lookup(Ok(vec![at(last)])).await.unwrap(), [SocketAddr::new(at(last), 9101)]);
         }
         assert_eq!(lookup(unknown()).await.unwrap(), [SocketAddr::new(at(2), 9101)]);
-        // One that hangs costs a moment, and no second one is begun.
+        // A hung lookup causes only a short delay, and no second lookup is started.
         let hanging = resolve_with(&name, |_| std::future::pending()).await.unwrap();
         assert_eq!(hanging, [SocketAddr::new(at(2), 9101)]);
         assert_eq!(lookup(Ok(vec![at(3)])).await.unwrap(), [SocketAddr::new(at(2), 9101)]);

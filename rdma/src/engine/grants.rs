@@ -1,14 +1,10 @@
-//! Who may touch which bytes of ours, over one connection: the responder's table. Those who granted have `handles`.
+//! The responder's grant table: which local bytes the peer of one connection may access. The granting side's handles are in `handles`.
 //!
-//! The engine *takes* a buffer out of its entry while a WRITE lands in it and puts it back afterwards, so that at any time
-//! exactly one of table, engine and owner has it. Whoever revokes meanwhile gets the memory when the engine is done; until
-//! then it is in quarantine.
+//! The engine *takes* a buffer out of its entry while a WRITE lands in it, and puts it back afterwards, so exactly one of the table, the engine and the owner has it at any time. A caller that revokes meanwhile gets the memory when the engine is done; until then it is in quarantine.
 //!
-//! Where a device checks accesses itself (`verbs`), an entry also has the device's guard: ending it makes the device refuse
-//! the key, and the memory is in quarantine until it does. The engine then never takes the memory out.
+//! Where the device checks accesses itself (`verbs`), an entry also has a guard. Ending the guard makes the device reject the key, and the memory is in quarantine until it does. The engine never takes such memory out.
 //!
-//! Invariant: after `seal`, `revoke` or drop returned, no access that had not begun before succeeds; after `seal` returned,
-//! none is in progress. A device may take a moment longer to refuse a key that was revoked or dropped; nobody else has the memory before.
+//! Invariant: after `seal`, `revoke` or drop returns, no new access succeeds; after `seal` returns, none is in progress either. A device may take a moment longer to reject a revoked or dropped key, and the memory is not reused before that.
 
 mod handles;
 
@@ -28,17 +24,17 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::{Notify, oneshot};
 
-/// Registered memory begins here in the address space that peers see: not at zero, so that a forgotten field is no address.
+/// Start of registered memory in the address space that peers see. Non-zero, so that an unset field is not a valid address.
 pub(crate) const ADDRESS_BASE: u64 = 1 << 32;
 
-/// Encrypted WRITEs that one grant takes.
+/// Maximum number of encrypted WRITEs per grant.
 const ENCRYPTED_WRITES_MAX: usize = 4096;
 
-/// The grants of one connection. A key of another connection is not in it.
+/// The grants of one connection. Keys of other connections are not valid here.
 #[derive(Default)]
 pub(crate) struct GrantTable {
     state: Mutex<State>,
-    /// Told when a grant is revoked while the engine works in it.
+    /// Notified when a grant is revoked while the engine is using it.
     pub(crate) revoked_in_use: Notify,
 }
 
@@ -51,12 +47,12 @@ struct State {
 struct Entry {
     address: u64,
     bytes: u32,
-    /// `None`: at no time by itself.
+    /// `None` if the grant has no time limit.
     expires: Option<Instant>,
-    /// Goes before the memory does.
+    /// Declared before `memory`, so that it is dropped first.
     guard: Option<Guard>,
     memory: Memory,
-    /// What the peer wrote encrypted.
+    /// Encrypted WRITEs that still have to be decrypted.
     encrypted_writes: Vec<EncryptedWrite>,
 }
 
@@ -65,13 +61,13 @@ impl Entry {
         self.expires.is_some_and(|expires| expires <= now)
     }
 
-    /// The memory: at once, or, when a device has to refuse the key before, as a promise. Not to be called with the table locked.
+    /// Returns the memory, or a receiver for it if the device must reject the key first. Must not be called with the table locked.
     fn reclaim(self, sealing: bool) -> Result<Option<Memory>, oneshot::Receiver<Buffer>> {
         let Self { guard, memory, .. } = self;
         let Some(guard) = guard else { return Ok(Some(memory)) };
         let (sender, receiver) = oneshot::channel();
         guard.end(Box::new(move || match memory {
-            // A sealer that stopped waiting: the buffer comes back in the error and returns to its pool.
+            // If the sealer stopped waiting, the buffer is dropped with the error and returns to its pool.
             Memory::Writable(buffer) if sealing => drop(sender.send(buffer)),
             memory => drop(memory),
         }));
@@ -79,19 +75,19 @@ impl Entry {
     }
 }
 
-/// What a peer names a grant by.
+/// The source of the key by which a peer refers to a grant.
 pub(crate) enum GrantKey {
-    /// Chosen here: the engine of this process checks it.
+    /// Chosen at random, and checked by this process's engine.
     Random,
-    /// Given by the device that checks it.
+    /// Assigned and checked by the device.
     #[cfg_attr(not(feature = "verbs"), allow(dead_code))]
     Device(u64, Box<dyn Permission>),
-    /// As a device gives it, but for the guard.
+    /// Like a device key, but without a guard.
     #[cfg(test)]
     Fixed(u64),
 }
 
-/// The one right that a grant gives.
+/// The single access right of a grant.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Right {
     Read,
@@ -103,9 +99,9 @@ enum Memory {
     Writable(Buffer),
     /// The peer may READ it.
     Readable(Frozen),
-    /// A WRITE is incoming in it.
+    /// An incoming WRITE is in progress.
     InUse(Owner),
-    /// Of a device: the guard keeps it, and nobody here can touch it.
+    /// Device memory. The guard holds its registration, and the engine cannot access it.
     OnDevice { _keepalive: Option<Keepalive> },
 }
 
@@ -117,7 +113,7 @@ enum Owner {
 }
 
 impl GrantTable {
-    /// What is not granted comes back, after the device has let go of it.
+    /// Adds a grant. On failure, returns the memory after the device has released it.
     fn insert(
         self: &Arc<Self>,
         memory: Memory,
@@ -153,19 +149,19 @@ impl GrantTable {
                         let remote = Remote { address, bytes, key };
                         return Ok(GrantHandle { table: self.clone(), remote, is_revoked: false });
                     }
-                    // A device gives no key twice while it is in use.
+                    // A device never reissues a key that is in use.
                     Slot::Occupied(_) if device_key.is_some() => break GrantError::NoResources,
                     Slot::Occupied(_) => {}
                 }
             },
         };
         drop(state);
-        // The device lets go before the caller has the memory.
+        // Release the device's permission before the caller gets the memory back.
         drop(permission);
         Err((error, memory))
     }
 
-    /// The peer wants to WRITE `bytes` at `address`: takes the buffer out, if it may.
+    /// Checks an incoming WRITE of `bytes` at `address`, and takes the buffer out for it.
     pub(crate) fn begin_write(
         self: &Arc<Self>,
         key: u64,
@@ -188,7 +184,7 @@ impl GrantTable {
         }
     }
 
-    /// The peer wants to READ `bytes` at `address`: the bytes, if it may. They cannot change while they are held.
+    /// Checks an incoming READ of `bytes` at `address`, and returns the bytes, which are immutable while held.
     pub(crate) fn begin_read(&self, key: u64, address: u64, bytes: u32) -> Result<Frozen, OperationError> {
         let mut state = self.state.lock();
         let entry = state.find(key, address, bytes)?;
@@ -197,7 +193,7 @@ impl GrantTable {
         source.slice(start..start + bytes as usize).ok_or(OperationError::RemoteAccess)
     }
 
-    /// The peer says that it wrote this. Of a grant that has ended it is forgotten.
+    /// Records the peer's notice of an encrypted WRITE. Ignored if the grant has ended.
     pub(crate) fn record_encrypted_write(
         &self,
         written: &WriteNotice,
@@ -213,13 +209,13 @@ impl GrantTable {
         Ok(())
     }
 
-    /// No access begins any more. The memory stays with those who granted it.
+    /// Rejects all new accesses. The grants' owners keep their memory.
     pub(crate) fn close(&self) {
         self.state.lock().closed = true;
         self.revoked_in_use.notify_waiters();
     }
 
-    /// Makes the device refuse what has expired; when the next of its guards does.
+    /// Revokes expired grants on the device, and returns the time of the next expiry.
     #[cfg(feature = "verbs")]
     pub(crate) fn expire_guards(&self) -> Option<Instant> {
         let now = Instant::now();
@@ -235,7 +231,7 @@ impl GrantTable {
         next
     }
 
-    /// Takes every guard away from the device of a connection that has ended. The memory stays with those who granted it.
+    /// Revokes all grants of a closed connection on the device. The grants' owners keep their memory.
     #[cfg(feature = "verbs")]
     pub(crate) fn drop_guards(&self) {
         let state = self.state.lock();
@@ -245,12 +241,12 @@ impl GrantTable {
         guards.iter().for_each(|guard| guard.end(Box::new(|| {})));
     }
 
-    /// Ends a grant. `Ok` is its memory, at once; `Err` a promise of it, when the engine is done.
+    /// Ends a grant. Returns its memory as `Ok`, or as `Err` a receiver that gets it once the engine or device is done.
     fn revoke(&self, key: u64, sealing: bool) -> Result<Option<Memory>, oneshot::Receiver<Buffer>> {
         let mut state = self.state.lock();
         let Slot::Occupied(mut slot) = state.entries.entry(key) else { return Ok(None) };
         if !matches!(slot.get().memory, Memory::InUse(_)) {
-            // The device lets go before the caller has the memory, and after others have the table.
+            // Unlock the table first. The device must still release the memory before the caller gets it.
             let entry = slot.remove();
             drop(state);
             return entry.reclaim(sealing);
@@ -263,7 +259,7 @@ impl GrantTable {
         Err(receiver)
     }
 
-    /// Gives a grant's memory back to its pool and does not revoke the key.
+    /// Planted bug: returns a grant's memory to its pool without revoking the key.
     #[cfg(feature = "planted-bugs")]
     fn release_without_revoking(&self, key: u64) {
         let mut state = self.state.lock();
@@ -284,7 +280,7 @@ impl GrantTable {
         let ended = slot.remove();
         drop(state);
         if let Memory::InUse(Owner::Sealer(sender)) = ended.memory {
-            // A sealer that stopped waiting: the buffer comes back in the error and returns to its pool.
+            // If the sealer stopped waiting, the buffer is dropped with the error and returns to its pool.
             drop(sender.send(buffer));
         }
     }
@@ -305,7 +301,7 @@ impl State {
     }
 }
 
-/// Granted memory while a WRITE of the peer goes on in it. Dropping it ends the access.
+/// Granted memory during an incoming WRITE. Dropping it ends the access.
 pub(crate) struct IncomingWrite {
     table: Arc<GrantTable>,
     key: u64,
@@ -314,7 +310,7 @@ pub(crate) struct IncomingWrite {
 }
 
 impl IncomingWrite {
-    /// Exactly the bytes that the peer asked to write.
+    /// Returns exactly the bytes that the WRITE targets.
     pub(crate) fn bytes(&mut self) -> &mut [u8] {
         match &mut self.buffer {
             Some(buffer) => buffer.get_mut(self.range.clone()).unwrap_or_default(),
@@ -322,7 +318,7 @@ impl IncomingWrite {
         }
     }
 
-    /// Whether it may go on: not revoked and not expired since it began.
+    /// Whether the WRITE may continue: its grant has not been revoked and has not expired.
     pub(crate) fn is_open(&self) -> bool {
         let state = self.table.state.lock();
         let entry = state.entries.get(&self.key).filter(|_| !state.closed);
@@ -348,14 +344,14 @@ struct GrantHandle {
 }
 
 impl GrantHandle {
-    /// What the peer has written encrypted, to be decrypted once it cannot change it any more.
+    /// Takes the list of encrypted WRITEs, to be decrypted once the peer can no longer modify them.
     fn encrypted_writes(&self) -> Vec<EncryptedWrite> {
         let mut state = self.table.state.lock();
         let entry = state.entries.get_mut(&self.remote.key).filter(|_| !self.is_revoked);
         entry.map(|entry| std::mem::take(&mut entry.encrypted_writes)).unwrap_or_default()
     }
 
-    /// Ends the grant, and no other: once it has ended, a device may give its key to a newer one.
+    /// Ends the grant at most once, because a device may then reuse its key for a newer grant.
     fn revoke(&mut self, sealing: bool) -> Result<Option<Memory>, oneshot::Receiver<Buffer>> {
         match std::mem::replace(&mut self.is_revoked, true) {
             true => Ok(None),
@@ -370,7 +366,7 @@ impl Drop for GrantHandle {
         if !self.is_revoked && tenfour_types::bugs::is_planted(tenfour_types::bugs::Bug::BufferReuse) {
             return self.table.release_without_revoking(self.remote.key);
         }
-        // Memory that is not in use returns to its pool here; else the engine frees it.
+        // Idle memory returns to its pool here; otherwise the engine frees it later.
         drop(self.revoke(false));
     }
 }

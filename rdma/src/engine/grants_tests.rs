@@ -1,4 +1,4 @@
-//! The table alone, where every interleaving can be had exactly.
+//! Tests of the grant table in isolation, where interleavings can be controlled exactly.
 
 use super::*;
 use crate::WHILE_CONNECTED;
@@ -83,7 +83,7 @@ async fn seal_spares_newer_grant_with_same_key() {
     let incoming = table.begin_write(7, older.remote().address, 1).unwrap();
     let mut seal = Box::pin(older.seal());
     assert!(tokio::time::timeout(Duration::ZERO, &mut seal).await.is_err());
-    // The key is free from here on, and the sealer has not run yet.
+    // The key is now free, and the sealer has not run yet.
     drop(incoming);
     let newer = grant();
     drop(seal.await);
@@ -131,7 +131,7 @@ fn grants_are_capped_and_ranges_checked() {
 }
 
 proptest! {
-    /// Exactly the accesses inside the range succeed, with the one right, and they name the right bytes.
+    /// An access succeeds only within the range and with the granted right, and maps to the right bytes.
     #[test]
     fn bounds_are_exact(start in 0usize..4096, length in 0usize..4096, offset in -4200i64..4200, bytes in 0u32..4200) {
         let end = (start + length).min(4096);

@@ -1,27 +1,27 @@
-//! A device's part in a grant: where the device checks accesses itself, it has to refuse the key before the memory can be used again.
+//! The device's side of a grant. Where the device checks accesses itself, it must reject the key before the memory can be reused.
 //!
-//! A card needs a moment for that, and nobody waits for it with a thread: what is to happen then is called when the card has said so.
+//! That takes a moment, so revocation is asynchronous: a callback runs when the device confirms it.
 //!
-//! Invariant: what was given to [`Guard::end`] is called once, after the device refuses the key, whoever began to end it.
+//! Invariant: every callback passed to [`Guard::end`] is called exactly once, after the device rejects the key, regardless of which caller started the revocation.
 
 use parking_lot::Mutex;
 use std::sync::Arc;
 
-/// What happens when a device refuses a key.
+/// Called once the device rejects a key.
 pub(crate) type OnRevoked = Box<dyn FnOnce() + Send>;
 
-/// What a device permits a peer. Dropping it ends the permission before it returns.
+/// A peer's access right on a device. Dropping it revokes the right synchronously.
 pub(crate) trait Permission: Send {
-    /// Ends it, and calls `then` once the device refuses the key: before it returns, or when the device has said so.
+    /// Revokes the right, and calls `on_revoked` once the device rejects the key, which may be before this returns.
     fn end(self: Box<Self>, on_revoked: OnRevoked);
 }
 
-/// A device's permission, in reach of all who may have to end it.
+/// A shared handle through which a `Permission` can be revoked.
 pub(super) struct Guard(Arc<Mutex<State>>);
 
 enum State {
     Open(Box<dyn Permission>),
-    /// The device was told to refuse the key; these wait for it.
+    /// Revocation is in progress; these callbacks are waiting for it.
     Revoking(Vec<OnRevoked>),
     Revoked,
 }
@@ -31,7 +31,7 @@ impl Guard {
         Self(Arc::new(Mutex::new(State::Open(permission))))
     }
 
-    /// Has the device refuse the key, and calls `then` when it does.
+    /// Revokes the key on the device, and calls `on_revoked` when that has taken effect.
     pub(super) fn end(&self, on_revoked: OnRevoked) {
         let mut state = self.0.lock();
         match std::mem::replace(&mut *state, State::Revoked) {
@@ -62,7 +62,7 @@ impl Guard {
         Self(self.0.clone())
     }
 
-    /// Whether nobody has begun to end it.
+    /// Whether revocation has not started.
     #[cfg(feature = "verbs")]
     pub(super) fn is_open(&self) -> bool {
         self.0.try_lock().is_some_and(|state| matches!(*state, State::Open(_)))
@@ -74,7 +74,7 @@ mod tests {
     use super::*;
     use std::sync::atomic::{AtomicU32, Ordering};
 
-    /// A device that refuses a key when it is told that it has.
+    /// A mock device whose revocation completes only when the test says so.
     struct SlowDevice(Arc<Mutex<Option<OnRevoked>>>);
 
     impl Permission for SlowDevice {

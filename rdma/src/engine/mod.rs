@@ -1,6 +1,6 @@
-//! What a NIC would do, for providers without one: grants, queue-pair state, order, receiver-not-ready, flush on error.
+//! Emulates a NIC for providers without one: grants, queue pair state, ordering, receiver-not-ready and flush on error.
 //!
-//! The engine runs at the responder, so that revocation and death are exact there. It moves no bytes itself.
+//! The engine runs at the responder, so that revocation and connection failure take effect exactly there. It does not move bytes itself.
 
 pub(crate) mod grants;
 pub(crate) mod guard;
@@ -19,14 +19,14 @@ use send_queue::SendQueue;
 use std::sync::{Arc, OnceLock};
 use tokio::sync::Notify;
 
-/// One end of a connection, whatever carries it.
+/// The provider-independent state of one end of a connection.
 pub(crate) struct QueuePair {
     pub(crate) id: u64,
     pub(crate) pool: Pool,
     pub(crate) tunables: Tunables,
-    /// Once it is known: a queue pair may stand before its set-up is through.
+    /// Set during setup, which may finish after the queue pair is created.
     pub(crate) peer_private_data: OnceLock<Vec<u8>>,
-    /// As soon as it is agreed.
+    /// Set once encryption has been negotiated.
     pub(crate) protection: OnceLock<Protection>,
     pub(crate) grants: Arc<GrantTable>,
     pub(crate) receives: ReceiveQueue,
@@ -51,9 +51,7 @@ impl QueuePair {
         }
     }
 
-    /// Moves to the error state, once: `oldest` is what became of the oldest outstanding operation; all later ones are
-    /// flushed. Returns what the operations held, for the provider to free when no peer can touch it; `None` if the
-    /// state was entered before.
+    /// Enters the error state. The oldest outstanding operation fails with `oldest`, and all later ones are flushed. Returns the operations, whose memory the provider frees once no peer can access it, or `None` if already in the error state.
     pub(crate) fn fail(
         &self,
         reason: ConnectionError,
@@ -78,7 +76,7 @@ impl QueuePair {
         Some(held)
     }
 
-    /// What encrypts it, where its peer reaches into memory.
+    /// Returns the payload cipher of an encrypted `shm` or `verbs` connection.
     pub(crate) fn payload_cipher(&self) -> Option<&PayloadCipher> {
         self.protection.get()?.payloads.as_ref()
     }
@@ -105,7 +103,7 @@ impl QueuePair {
     }
 }
 
-/// Set once, when a provider's tasks have let go of everything.
+/// Set once, when a provider's tasks have released all their resources.
 #[derive(Default)]
 pub(crate) struct ShutdownSignal {
     ended: std::sync::atomic::AtomicBool,

@@ -1,6 +1,6 @@
-//! What has arrived and waits for `recv`: bounded, in order, with receiver-not-ready when it stays full.
+//! The bounded, ordered queue of messages and immediates waiting for `recv`. Reports receiver-not-ready if it stays full.
 //!
-//! Invariant: whatever arrived before the error state is still delivered, then the error.
+//! Invariant: everything that arrived before the error state is delivered before the error.
 
 use crate::config::{RECEIVE_QUEUE_ENTRIES, Tunables};
 use crate::{ConnectionError, OperationError};
@@ -10,16 +10,16 @@ use std::collections::VecDeque;
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
-/// Something that a peer's operation delivered.
+/// A message or immediate received from the peer.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Received {
     /// A SEND.
     Message(Bytes),
-    /// A WRITE with immediate data; its bytes are placed.
+    /// A WRITE with immediate data, whose bytes are already in place.
     Immediate {
         /// The immediate data.
         value: u32,
-        /// How many bytes were written.
+        /// Number of bytes written.
         bytes: u32,
     },
 }
@@ -39,7 +39,7 @@ struct State {
 }
 
 impl ReceiveQueue {
-    /// The oldest entry, when there is one.
+    /// Waits for the oldest entry and removes it.
     pub(crate) async fn receive(&self) -> Result<Received, ConnectionError> {
         loop {
             let arrived = self.arrived.notified();
@@ -59,8 +59,7 @@ impl ReceiveQueue {
         }
     }
 
-    /// Waits for room for one entry, so long and so often as the domain says. Only the engine pushes, one operation at a
-    /// time, so that the room is still there when it does.
+    /// Waits for space for one entry, with the configured timer and retries. Only the engine pushes, one operation at a time, so the space is still free when it does.
     pub(crate) async fn wait_for_space(&self, tunables: &Tunables) -> Result<(), OperationError> {
         for _ in 0..=tunables.receiver_not_ready_retries {
             {
@@ -73,13 +72,13 @@ impl ReceiveQueue {
                 }
                 state.space_wanted = true;
             }
-            // Elapsed: the next round counts as a retry.
+            // A timeout just uses up one retry.
             let _ = timeout(tunables.receiver_not_ready_timer, self.space.notified()).await;
         }
         Err(OperationError::ReceiverNotReady)
     }
 
-    /// Waits until there is room, or nothing to have room for any more.
+    /// Waits until the queue has space or is closed.
     #[cfg(feature = "verbs")]
     pub(crate) async fn space(&self) {
         loop {
@@ -99,7 +98,7 @@ impl ReceiveQueue {
         self.state.lock().queue.len() < RECEIVE_QUEUE_ENTRIES
     }
 
-    /// Adds an entry that `wait_for_space` made room for.
+    /// Adds an entry, after `wait_for_space` has succeeded.
     pub(crate) fn push(&self, received: Received) {
         self.state.lock().queue.push_back(received);
         self.arrived.notify_one();

@@ -1,6 +1,6 @@
-//! What this end has posted and the peer has not completed: in order, bounded, each entry owning its memory.
+//! The bounded, ordered queue of posted operations that the peer has not completed. Each entry owns its memory.
 //!
-//! Invariant: an entry leaves only by its completion or by `fail`, never because somebody stopped waiting for it.
+//! Invariant: an entry is removed only by its completion or by `fail`, never because a caller stopped waiting.
 
 use crate::config::SEND_QUEUE_OPERATIONS;
 use crate::memory::{Buffer, Frozen};
@@ -11,7 +11,7 @@ use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 use tokio::sync::{Semaphore, oneshot};
 
-/// What is asked of the peer, and the memory that it needs until it is done.
+/// An operation, and the memory that it holds until it completes.
 #[derive(Debug)]
 pub(crate) enum Operation {
     Write { source: Frozen, to: Remote, immediate: Option<u32> },
@@ -19,7 +19,7 @@ pub(crate) enum Operation {
     Send { message: Bytes },
 }
 
-/// Where the result goes.
+/// Where an operation's result is delivered.
 #[derive(Debug)]
 pub(crate) enum Completer {
     /// Reported by the operation posted after it (one chain, one completion).
@@ -33,14 +33,14 @@ pub(crate) struct PendingOperation {
     pub(crate) sequence: u64,
     pub(crate) operation: Operation,
     pub(crate) done: Completer,
-    /// Where its descriptor ends in the provider's ring, once it has been placed there.
+    /// End of its descriptor in the provider's ring, once written there.
     pub(crate) ring_end: Option<u64>,
 }
 
 impl PendingOperation {
-    /// Reports success, handing a READ's buffer back. Whoever learns of it finds that the operation has let go of its memory.
+    /// Reports success, returning a READ's buffer. The operation's memory is released before the waiter is notified.
     pub(crate) fn succeed(self) {
-        // A receiver that is gone has stopped waiting: a buffer returns to its pool right here.
+        // If the waiter is gone, the buffer returns to its pool here.
         match (self.done, self.operation) {
             (Completer::Unit(done), operation) => {
                 drop(operation);
@@ -69,10 +69,10 @@ pub(crate) struct SendQueue {
 pub(crate) struct SendState {
     /// Oldest first.
     pub(crate) pending: VecDeque<PendingOperation>,
-    /// The sequence of the newest operation posted; the first is 1.
+    /// Sequence number of the newest posted operation; the first is 1.
     pub(crate) posted: u64,
     pub(crate) failed: bool,
-    /// The oldest operation when it was looked at last, and since when it has been that.
+    /// The oldest operation at the last check, and when it was first seen at the head.
     oldest: Option<(u64, Instant)>,
 }
 
@@ -84,12 +84,12 @@ impl Default for SendQueue {
 }
 
 impl SendQueue {
-    /// Whether there are so many places now.
+    /// Whether the queue has space for this many operations.
     pub(crate) fn has_capacity(&self, operations: u32) -> bool {
         self.permits.available_permits() >= operations as usize
     }
 
-    /// Takes places if there are any now and nobody waits.
+    /// Reserves queue entries if they are free now and no other task is waiting.
     pub(crate) fn try_reserve(&self, operations: u32) -> Result<bool, OperationError> {
         match self.permits.try_acquire_many(operations) {
             Ok(permits) => {
@@ -101,7 +101,7 @@ impl SendQueue {
         }
     }
 
-    /// Waits for places, in order of arrival.
+    /// Waits for queue entries, in FIFO order.
     pub(crate) async fn reserve(&self, operations: u32) -> Result<Reservation<'_>, OperationError> {
         self.permits.acquire_many(operations).await.map_err(|_| OperationError::Flushed)?.forget();
         Ok(Reservation { queue: self, operations: operations as usize })
@@ -111,7 +111,7 @@ impl SendQueue {
         self.state.lock()
     }
 
-    /// Gives places back: once for each entry that left `pending`.
+    /// Frees queue entries, one for each operation removed from `pending`.
     pub(crate) fn release(&self, operations: usize) {
         if operations > 0 {
             self.permits.add_permits(operations);
@@ -141,7 +141,7 @@ impl SendQueue {
         Ok(())
     }
 
-    /// Completes everything up to `sequence`, READs too, for a device that has placed their bytes.
+    /// Completes everything up to `sequence`, including READs, whose bytes the device has already placed.
     #[cfg(feature = "verbs")]
     pub(crate) fn complete_placed_through(&self, sequence: u64) {
         let completed = {
@@ -154,7 +154,7 @@ impl SendQueue {
         self.release(count);
     }
 
-    /// The oldest gets `oldest`, the others are flushed; what they held is returned.
+    /// Fails the oldest operation with `oldest`, flushes the rest, and returns them all with their memory.
     pub(crate) fn fail(&self, oldest: OperationError) -> Vec<Operation> {
         let pending = {
             let mut state = self.state.lock();
@@ -174,8 +174,7 @@ impl SendQueue {
         held
     }
 
-    /// How long the oldest operation has been seen to be the oldest. What it waited for those before it does not count: a peer with a thin line executes
-    /// one after the other, each in time.
+    /// Returns how long the oldest operation has been seen at the head of the queue. Time spent behind earlier operations does not count, so a slow link that keeps making progress does not time out.
     pub(crate) fn oldest_age(&self) -> Option<Duration> {
         let mut state = self.state.lock();
         let (oldest, now) = (state.pending.front()?.sequence, Instant::now());
@@ -185,14 +184,14 @@ impl SendQueue {
     }
 }
 
-/// Places that were waited for; they go back if the caller is dropped before it posts.
+/// Reserved queue entries, released if the caller is dropped before it posts.
 pub(crate) struct Reservation<'a> {
     queue: &'a SendQueue,
     operations: usize,
 }
 
 impl Reservation<'_> {
-    /// From here on the posted entries hold the places.
+    /// Transfers the reservation to the posted operations.
     pub(crate) fn commit(mut self) {
         self.operations = 0;
     }
@@ -205,7 +204,7 @@ impl Drop for Reservation<'_> {
 }
 
 impl SendState {
-    /// Adds an operation whose place was reserved. The provider sees to it that the peer learns of it in this order.
+    /// Adds an operation for which an entry was reserved. The provider must send operations to the peer in this order.
     pub(crate) fn push(&mut self, operation: Operation, done: Completer) -> Result<u64, OperationError> {
         if self.failed {
             return Err(OperationError::Flushed);

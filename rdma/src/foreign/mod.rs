@@ -1,21 +1,14 @@
-//! Queue pairs that are connected manually, to clients that do not speak the protocol of the fabric: queue pair numbers, GIDs and packet
-//! sequence numbers are exchanged by other means (S3 over RDMA by HTTP headers), without connection management and without the fabric's
-//! handshake.
+//! Manually connected queue pairs, for clients that do not speak the fabric protocol. Queue pair numbers, GIDs and packet sequence numbers are exchanged out of band (in HTTP headers, for S3 over RDMA), without connection management or the fabric's handshake.
 //!
-//! Such a domain has a protection domain and a pool of its own: no foreign end shares anything with the cluster's connections. It
-//! permits nothing by itself: reads and writes are *posted here*, into the other end's memory. Memory of ours is opened to one other
-//! end only ([`ForeignPair::expose_to_write`](crate::ForeignPair::expose_to_write), [`ForeignPair::expose_to_read`](crate::ForeignPair::expose_to_read)), exactly as long as the value lives; a queue pair that is made for
-//! that has a protection domain to itself, so that its key opens nothing to anybody else.
+//! A foreign domain has its own protection domain and pool, so foreign peers share nothing with the cluster's connections. By default it grants no access: READs and WRITEs are *posted locally* and target the peer's memory. Local memory can be exposed to a single peer ([`ForeignPair::expose_to_write`](crate::ForeignPair::expose_to_write), [`ForeignPair::expose_to_read`](crate::ForeignPair::expose_to_read)) for exactly as long as the returned value lives. A queue pair created for that has its own protection domain, so its keys are useless to other peers.
 //!
-//! An end that has a dynamically connected (DC) target is reached without any exchange ([`ForeignDomain::reach`](crate::ForeignDomain::reach)), from devices that
-//! have such queue pairs.
+//! A peer with a dynamically connected (DC) target is reached without any exchange ([`ForeignDomain::reach`](crate::ForeignDomain::reach)), on devices that support DC.
 //!
-//! What it does not do on purpose: prove who the other end is (whoever agreed on the numbers did), flow control, messages, retries.
+//! Deliberately not provided: peer authentication (left to the out-of-band exchange), flow control, messages and retries.
 //!
-//! Invariant: memory is the operation's until the device can no longer touch it; dropping a future stops a wait, never a transfer. Only a WRITE
-//! that is still being posted then ends its queue pair: nobody could tell when it has landed.
+//! Invariant: an operation owns its memory until the device can no longer access it; dropping a future stops waiting, but never cancels a transfer. The exception is a WRITE that is still being posted: dropping it closes the queue pair, since its completion could not be detected.
 //!
-//! Every build has these names; without the feature `verbs`, [`ForeignDomain::open`](crate::ForeignDomain::open) says that there is no such thing.
+//! Every build has these types. Without the `verbs` feature, [`ForeignDomain::open`](crate::ForeignDomain::open) fails.
 
 #[cfg(not(feature = "verbs"))]
 pub(crate) mod absent;
@@ -25,25 +18,25 @@ use std::io;
 use std::net::IpAddr;
 use thiserror::Error;
 
-/// How to open a [`ForeignDomain`](crate::ForeignDomain).
+/// Options for opening a [`ForeignDomain`](crate::ForeignDomain).
 #[derive(Debug, Clone)]
 pub struct ForeignConfig {
-    /// For log lines and the name of the memory in `/proc`.
+    /// Used in logs, and as the name of the memory in `/proc`.
     pub name: String,
-    /// Registered memory, bytes, rounded up to 4 KiB; all of it is resident.
+    /// Size of the registered memory in bytes, rounded up to 4 KiB. All of it is resident.
     pub pool_bytes: usize,
-    /// The address that others reach the device by; without one, the first device and its first address that serve.
+    /// The address at which peers reach the device. Defaults to the first usable address of the first usable device.
     pub address: Option<IpAddr>,
-    /// Times; `operation_timeout` is that of each operation.
+    /// Timeouts; `operation_timeout` applies to each operation.
     pub tunables: Tunables,
 }
 
-/// One end of a connection, as the other has to know it.
+/// The parameters of a queue pair that its peer needs in order to connect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PairAddress {
     /// The queue pair's number: 24 bits.
     pub number: u32,
-    /// The GID of its port; all zeros stand for this end's own.
+    /// The GID of its port. All zeros means the local GID.
     pub gid: [u8; 16],
     /// The first packet sequence number that it sends: 24 bits.
     pub psn: u32,
@@ -53,12 +46,12 @@ pub struct PairAddress {
     pub lid: u16,
 }
 
-/// A dynamically connected (DC) target of another end: a device that has such queue pairs reaches it by what stands here.
+/// A peer's dynamically connected (DC) target, which a device with DC support can reach without a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DynamicTarget {
     /// Its number: 24 bits.
     pub number: u32,
-    /// The key that it admits by.
+    /// The DC access key.
     pub key: u64,
     /// The GID of its port, if that has one.
     pub gid: Option<[u8; 16]>,
@@ -66,58 +59,56 @@ pub struct DynamicTarget {
     pub lid: u16,
 }
 
-/// Where memory begins, as the other end of a queue pair addresses it.
+/// The address and key by which the other end of a queue pair accesses memory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RemoteAddress {
-    /// Where it begins.
     pub address: u64,
-    /// Its key.
     pub key: u32,
 }
 
 impl RemoteAddress {
-    /// So many bytes further on; `None` beyond the address space.
+    /// Returns the address advanced by `bytes`, or `None` on overflow.
     pub fn after(self, bytes: u64) -> Option<Self> {
         Some(Self { address: self.address.checked_add(bytes)?, ..self })
     }
 }
 
-/// What the other end may do with memory of ours that is exposed to it.
+/// The access that the peer has to exposed local memory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Admits {
-    /// Nothing: only this end posts.
+    /// No access: only this end posts operations.
     None,
-    /// Write to what is exposed; the queue pair has a protection domain of its own, in which nothing can be posted but receives.
+    /// The peer may WRITE. The queue pair has its own protection domain, in which only receives can be posted.
     WriteOnly,
-    /// Read and write what is exposed: for an end that trusts the other.
+    /// The peer may READ and WRITE. For trusted peers.
     ReadWrite,
 }
 
-/// A WRITE of the other end with immediate data has arrived.
+/// An incoming WRITE with immediate data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Arrival {
     /// The immediate data.
     pub value: u32,
-    /// How many bytes that WRITE has placed.
+    /// Number of bytes written.
     pub bytes: u32,
 }
 
-/// Why there is no queue pair, no connection, or no exposed memory.
+/// Failure to create or connect a queue pair, or to expose memory.
 #[derive(Debug, Error)]
 pub enum ForeignError {
-    /// The device gives no more.
+    /// The device is out of resources.
     #[error("the RDMA device is out of resources: {0}")]
     Device(io::Error),
-    /// The other end cannot be connected to.
+    /// Connecting to the peer's queue pair failed.
     #[error("failed to connect to the peer's queue pair: {0}")]
     Peer(io::Error),
-    /// The device has no such queue pairs, or none that lead there, as one line says.
+    /// The device does not support this kind of queue pair, or none that reaches the peer.
     #[error("{0}")]
     NotSupported(String),
-    /// This end is connected already, or broken.
+    /// The queue pair is already connected, or has failed.
     #[error("the queue pair is already connected or has failed")]
     State,
-    /// The memory is of another domain.
+    /// The memory belongs to another domain.
     #[error("the memory belongs to another domain")]
     OtherDomain,
 }

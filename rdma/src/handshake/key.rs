@@ -1,10 +1,10 @@
-//! The secret that the processes of one cluster share. It never travels; `handshake` proves that both ends have it.
+//! The secret shared by a cluster's processes. It is never sent; `handshake` proves that both ends have it.
 
 use std::fmt;
 use std::hint::black_box;
 use thiserror::Error;
 
-/// Why text is no cluster key.
+/// The text is not a valid cluster key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 #[error("a cluster key must be 64 hexadecimal digits")]
 pub struct KeyError;
@@ -14,12 +14,11 @@ pub struct KeyError;
 pub struct ClusterKey([u8; 32]);
 
 impl ClusterKey {
-    /// A key of these bytes.
     pub fn from_bytes(bytes: [u8; 32]) -> Self {
         Self(bytes)
     }
 
-    /// A key from 64 hexadecimal digits; surrounding white space is ignored.
+    /// Parses 64 hexadecimal digits, ignoring surrounding whitespace.
     pub fn from_hex(text: &str) -> Result<Self, KeyError> {
         let digits = text.trim().as_bytes();
         if digits.len() != 64 {
@@ -36,12 +35,12 @@ impl ClusterKey {
         Ok(key)
     }
 
-    /// A fresh random key.
+    /// Generates a random key.
     pub fn generate() -> Self {
         Self(rand::random())
     }
 
-    /// The secret bytes, for those who must store or use them.
+    /// Returns the secret bytes.
     pub fn expose(&self) -> &[u8; 32] {
         &self.0
     }
@@ -56,7 +55,7 @@ impl fmt::Debug for ClusterKey {
 impl Drop for ClusterKey {
     fn drop(&mut self) {
         self.0.fill(0);
-        // Keeps the compiler from leaving out a store that nothing reads.
+        // Keeps the compiler from eliminating the dead store.
         black_box(&self.0);
     }
 }

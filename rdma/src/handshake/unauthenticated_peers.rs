@@ -1,4 +1,4 @@
-//! Peers that have not proved who they are: a bounded number, of whom nobody can keep others out by saying nothing.
+//! Limits the number of unauthenticated peers, with eviction, so that silent peers cannot lock others out.
 
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::sync::Notify;
 
-/// The peers of a server that have not proved the key yet.
+/// A server's peers that have not authenticated yet.
 pub struct UnauthenticatedPeers {
     limit: usize,
     state: Mutex<State>,
@@ -16,11 +16,11 @@ pub struct UnauthenticatedPeers {
 #[derive(Default)]
 struct State {
     next: u64,
-    /// By the time at which they connected, or sent something last.
+    /// Ordered by last activity, oldest first.
     peers: BTreeMap<u64, Arc<Notify>>,
 }
 
-/// One of them, until it is dropped.
+/// Counts as an unauthenticated peer until dropped.
 pub struct UnauthenticatedPeer {
     registry: Arc<UnauthenticatedPeers>,
     number: AtomicU64,
@@ -28,12 +28,12 @@ pub struct UnauthenticatedPeer {
 }
 
 impl UnauthenticatedPeers {
-    /// So many at once, at least one.
+    /// Creates a registry for up to `limit` peers (at least one).
     pub fn new(limit: usize) -> Arc<Self> {
         Arc::new(Self { limit: limit.max(1), state: Mutex::default() })
     }
 
-    /// Admits one. When there are too many, the one that connected, or sent something, longest ago is evicted.
+    /// Admits a peer. At the limit, evicts the least recently active one.
     pub fn admit(self: &Arc<Self>) -> UnauthenticatedPeer {
         let mut state = self.state.lock();
         if state.peers.len() >= self.limit
@@ -48,7 +48,7 @@ impl UnauthenticatedPeers {
 }
 
 impl State {
-    /// The number of the newest peer, which this is.
+    /// Registers a peer as the most recently active, and returns its number.
     fn add(&mut self, peer: Arc<Notify>) -> u64 {
         let number = self.next;
         self.next += 1;
@@ -58,7 +58,7 @@ impl State {
 }
 
 impl UnauthenticatedPeer {
-    /// The peer sent something: others are evicted before it.
+    /// Records that the peer sent something, so that others are evicted first.
     pub fn mark_active(&self) {
         let mut state = self.registry.state.lock();
         if let Some(peer) = state.peers.remove(&self.number.load(Ordering::Relaxed)) {
@@ -66,7 +66,7 @@ impl UnauthenticatedPeer {
         }
     }
 
-    /// The result of a future; `None` when the peer was evicted before.
+    /// Runs `future`, or returns `None` if the peer is evicted first.
     pub async fn unless_evicted<T>(&self, future: impl Future<Output = T>) -> Option<T> {
         tokio::select! {
             biased;
@@ -102,7 +102,7 @@ mod tests {
         let third = peers.admit();
         assert_eq!(first.unless_evicted(pending::<()>()).await, None);
         assert_eq!(second.unless_evicted(ready(2)).await, Some(2));
-        // A peer that has proved the key keeps nobody out.
+        // An authenticated peer no longer counts against the limit.
         drop(third);
         let fourth = peers.admit();
         assert!(is_admitted(&second).await && is_admitted(&fourth).await);

@@ -1,14 +1,13 @@
-//! Which pages of a pool are free: best fit, lowest address first, neighbours merged; every step is O(log n).
+//! A pool's page allocator: best fit, lowest address first, with adjacent free runs merged. Every operation is O(log n).
 //!
-//! Best fit keeps to pages that were used before, so that the untouched end of a pool stays off the resident set. Counts
-//! pages only; it never sees memory.
+//! Best fit reuses pages, so that the untouched end of a pool stays out of the resident set. The allocator only counts pages, and never touches memory.
 //!
-//! Invariant: `by_page` and `by_size` hold the same runs, which are disjoint, not empty, and never touch each other.
+//! Invariant: `by_page` and `by_size` hold the same runs, which are non-empty, disjoint and never adjacent.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
-/// Runs that are looked at for one in a range.
+/// Maximum number of runs examined by `allocate_within`.
 const SCAN_RUNS_MAX: usize = 64;
 
 #[derive(Debug)]
@@ -19,20 +18,20 @@ pub(crate) struct Allocator {
 }
 
 impl Allocator {
-    /// All of `pages` free.
+    /// Creates an allocator with all `pages` free.
     pub(crate) fn new(pages: u32) -> Self {
         let mut this = Self { by_page: BTreeMap::new(), by_size: BTreeSet::new(), free_pages: 0 };
         this.release(0, pages);
         this
     }
 
-    /// The first page of a run of `pages`, no longer free.
+    /// Allocates a run of `pages`, and returns its first page.
     pub(crate) fn allocate(&mut self, pages: u32) -> Option<u32> {
         let (run, first) = self.by_size.range((pages, 0)..).next().copied()?;
         Some(self.take((run, first), first, pages))
     }
 
-    /// The same, of a range; `None` also where many other runs are of the size.
+    /// Like `allocate`, within `range`. Gives up after `SCAN_RUNS_MAX` candidates.
     pub(crate) fn allocate_within(&mut self, pages: u32, range: &Range<u32>) -> Option<u32> {
         let mut runs = self.by_size.range((pages, 0)..).take(SCAN_RUNS_MAX);
         let (run, start) = runs.find_map(|&(run, first)| {
@@ -42,7 +41,7 @@ impl Allocator {
         Some(self.take(run, start, pages))
     }
 
-    /// Takes pages out of a free run, from `start` on.
+    /// Removes `pages` from a free run, beginning at `start`.
     fn take(&mut self, (run, first): (u32, u32), start: u32, pages: u32) -> u32 {
         self.remove(first, run);
         let (before, after) = (start - first, first + run - start - pages);
@@ -56,7 +55,7 @@ impl Allocator {
         start
     }
 
-    /// Gives back exactly what `allocate` returned, or a part of it.
+    /// Frees a run that `allocate` returned, or a part of one.
     pub(crate) fn release(&mut self, first: u32, pages: u32) {
         if pages == 0 {
             return;
@@ -97,7 +96,7 @@ mod tests {
     use proptest::prelude::*;
 
     proptest! {
-        /// Against the simplest model there is: a bit for each page.
+        /// Compares the allocator with a model that has one bit per page.
         #[test]
         fn runs_are_disjoint_and_come_back(steps in prop::collection::vec((any::<bool>(), 1u32..40, any::<prop::sample::Index>()), 1..200)) {
             let mut allocator = Allocator::new(256);
@@ -105,7 +104,7 @@ mod tests {
             let mut held: Vec<(u32, u32)> = Vec::new();
             for (take, pages, which) in steps {
                 if take || held.is_empty() {
-                    // Of the upper half, if there are so many.
+                    // Try the upper half first.
                     let near = if pages % 2 == 0 { allocator.allocate_within(pages, &(128..256)) } else { None };
                     prop_assert!(near.is_none_or(|first| first >= 128));
                     match near.or_else(|| allocator.allocate(pages)) {

@@ -1,5 +1,5 @@
-//! Parts of a pool, or of memory that somebody else owns, with their ownership as types.
-#![allow(unsafe_code)] // The slices over registered memory are made here and nowhere else.
+//! Buffers in a pool or in externally owned memory, with ownership expressed in their types.
+#![allow(unsafe_code)] // Only this module creates slices over registered memory.
 
 use super::host::AdoptedMemory;
 use super::pages::{PagePool, Pages};
@@ -7,22 +7,21 @@ use std::fmt;
 use std::ops::{Deref, DerefMut, Range};
 use std::sync::Arc;
 
-/// A unique, writable part of a pool that begins on a page, whose memory returns to the pool when it is dropped; or a part of
-/// memory that somebody else owns ([`super::HostRegion`]).
+/// A unique, writable buffer: either page-aligned pool memory, which is returned on drop, or a part of externally owned memory ([`super::HostRegion`]).
 ///
-/// A fresh buffer of a pool holds unspecified bytes: zeroes, or what an earlier owner left there.
+/// A new pool buffer has unspecified contents: zeroes, or an earlier owner's data.
 pub struct Buffer {
     backing: Backing,
     bytes: usize,
 }
 
-/// What goes with the last part, grant and operation that some memory was lent to.
+/// A value that is dropped with the last buffer, grant or operation that uses some memory.
 pub(crate) type Keepalive = Arc<dyn Send + Sync>;
 
-/// Whose memory it is.
+/// The owner of a buffer's memory.
 enum Backing {
     Pool(Pages),
-    /// `is_writable`: it may be a `Buffer` outside this module, and not only the inside of a `Frozen`.
+    /// Unless `is_writable`, the buffer may leave this module only inside a `Frozen`.
     Host {
         host: Arc<AdoptedMemory>,
         start: usize,
@@ -32,12 +31,12 @@ enum Backing {
 }
 
 impl Buffer {
-    /// A buffer of `bytes` in pages that it alone has.
+    /// Creates a buffer of `bytes` that owns `pages`.
     pub(super) fn from_pool(pages: Pages, bytes: usize) -> Self {
         Self { backing: Backing::Pool(pages), bytes }
     }
 
-    /// The caller vouches that the range is inside, that nobody else touches it, and if it is not writable freezes it at once.
+    /// The caller must ensure that the range is in bounds and not accessed elsewhere, and must freeze the buffer immediately if it is not writable.
     pub(super) fn from_host(
         host: Arc<AdoptedMemory>,
         start: usize,
@@ -48,18 +47,18 @@ impl Buffer {
         Self { backing: Backing::Host { host, start, is_writable, _keepalive: keepalive }, bytes }
     }
 
-    /// Gives up writing, so that the bytes can be shared.
+    /// Makes the buffer immutable, so that it can be shared.
     pub fn freeze(self) -> Frozen {
         let range = 0..self.bytes;
         Frozen { buffer: Arc::new(self), range }
     }
 
-    /// Makes it shorter; the pages stay with it. Longer than it is: nothing happens.
+    /// Shortens the buffer without releasing pages. Has no effect if `bytes` exceeds its length.
     pub fn truncate(&mut self, bytes: usize) {
         self.bytes = self.bytes.min(bytes);
     }
 
-    /// Where it begins in its pool; memory of others lies behind every pool.
+    /// Returns the offset in the pool. Externally owned memory has offsets beyond any pool.
     pub(crate) fn pool_offset(&self) -> usize {
         match &self.backing {
             Backing::Pool(pages) => pages.offset(),
@@ -67,7 +66,7 @@ impl Buffer {
         }
     }
 
-    /// Whose memory it is, if not the pool's.
+    /// Returns the adopted memory, unless this is a pool buffer.
     pub(crate) fn host(&self) -> Option<&Arc<AdoptedMemory>> {
         match &self.backing {
             Backing::Pool(_) => None,
@@ -75,12 +74,12 @@ impl Buffer {
         }
     }
 
-    /// Whether it is memory that somebody else owns.
+    /// Returns whether the memory is externally owned.
     pub fn is_host(&self) -> bool {
         self.host().is_some()
     }
 
-    /// Its domain's, whosever the memory is.
+    /// Returns the domain's pool, even for externally owned memory.
     pub(super) fn pool(&self) -> &Arc<PagePool> {
         match &self.backing {
             Backing::Pool(pages) => pages.pool(),
@@ -88,7 +87,7 @@ impl Buffer {
         }
     }
 
-    /// The same memory a second time, as no correct program has it: it goes back to the pool with the first one.
+    /// Aliases the buffer's memory, for planted bugs only. The pages return to the pool with the original.
     #[cfg(feature = "planted-bugs")]
     pub(crate) fn duplicate_unsound(&self) -> Option<Self> {
         let Backing::Pool(pages) = &self.backing else { return None };
@@ -97,7 +96,7 @@ impl Buffer {
 
     fn base_ptr(&self) -> *mut u8 {
         match &self.backing {
-            // SAFETY: the pages lie inside the pool's mapping (the allocator was made for exactly its pages).
+            // SAFETY: the pages are inside the pool's mapping, which the allocator covers exactly.
             Backing::Pool(pages) => unsafe { pages.pool().mapping.base().as_ptr().add(pages.offset()) },
             // SAFETY: the range lies inside the owner's memory.
             Backing::Host { host, start, .. } => unsafe { host.start().as_ptr().add(*start) },
@@ -109,17 +108,14 @@ impl Deref for Buffer {
     type Target = [u8];
 
     fn deref(&self) -> &[u8] {
-        // SAFETY: initialised memory (a new memfd is zeroed, an owner vouches for its own) that stays mapped while `self.backing`
-        // lives and that only this buffer owns; a `&self` excludes `&mut self`, and peers can only read it.
+        // SAFETY: the memory is initialised (a new memfd is zeroed, and an external owner guarantees it), stays mapped while `self.backing` lives, and belongs only to this buffer. `&self` excludes `&mut self`, and peers can only read it.
         unsafe { std::slice::from_raw_parts(self.base_ptr(), self.bytes) }
     }
 }
 
 impl DerefMut for Buffer {
     fn deref_mut(&mut self) -> &mut [u8] {
-        // SAFETY: as in `deref`; `&mut self` makes this the only reference in this process. A peer that reads meanwhile
-        // over its own read-only mapping may see any mixture, and expects to. What is not writable is never a `Buffer` outside
-        // this module (`try_unfreeze`).
+        // SAFETY: as in `deref`; `&mut self` makes this the only reference in this process. A peer that reads concurrently through its read-only mapping may see partial updates, and expects that. Read-only memory never leaves this module as a `Buffer` (see `try_unfreeze`).
         unsafe { std::slice::from_raw_parts_mut(self.base_ptr(), self.bytes) }
     }
 }
@@ -130,7 +126,7 @@ impl fmt::Debug for Buffer {
     }
 }
 
-/// A shared, immutable part of a pool.
+/// A shared, immutable view of a buffer.
 #[derive(Clone)]
 pub struct Frozen {
     buffer: Arc<Buffer>,
@@ -138,7 +134,7 @@ pub struct Frozen {
 }
 
 impl Frozen {
-    /// A part of it, sharing the memory; `None` when the range is not inside.
+    /// Returns a view of `range` that shares the memory, or `None` if it is out of bounds.
     pub fn slice(&self, range: Range<usize>) -> Option<Frozen> {
         let start = self.range.start.checked_add(range.start)?;
         let end = self.range.start.checked_add(range.end)?;
@@ -146,8 +142,7 @@ impl Frozen {
             .then(|| Self { buffer: self.buffer.clone(), range: start..end })
     }
 
-    /// The buffer it was made of (all of it, whatever slice this is), if nobody else holds a part: no clone, no operation,
-    /// no grant. Memory of others that was taken for reading stays what it is.
+    /// Returns the whole original buffer, even for a slice, if no clone, operation or grant shares it. Fails for externally owned memory that was frozen read-only.
     pub fn try_unfreeze(self) -> Result<Buffer, Frozen> {
         if matches!(self.buffer.backing, Backing::Host { is_writable: false, .. }) {
             return Err(self);
@@ -156,24 +151,24 @@ impl Frozen {
         Arc::try_unwrap(self.buffer).map_err(|buffer| Frozen { buffer, range })
     }
 
-    /// Whether [`Frozen::try_unfreeze`] would give exactly these bytes.
+    /// Returns whether [`Frozen::try_unfreeze`] would succeed and return exactly these bytes.
     pub(crate) fn is_unique(&self) -> bool {
         !matches!(self.buffer.backing, Backing::Host { is_writable: false, .. })
             && Arc::strong_count(&self.buffer) == 1
             && self.range == (0..self.buffer.bytes)
     }
 
-    /// Where it begins in its pool; memory of others lies behind every pool.
+    /// Returns the offset in the pool. Externally owned memory has offsets beyond any pool.
     pub(crate) fn pool_offset(&self) -> usize {
         self.buffer.pool_offset() + self.range.start
     }
 
-    /// Whose memory it is, if not the pool's.
+    /// Returns the adopted memory, unless this is pool memory.
     pub(crate) fn host(&self) -> Option<&Arc<AdoptedMemory>> {
         self.buffer.host()
     }
 
-    /// Whether it is memory that somebody else owns.
+    /// Returns whether the memory is externally owned.
     pub fn is_host(&self) -> bool {
         self.buffer.is_host()
     }

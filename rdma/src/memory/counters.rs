@@ -1,21 +1,21 @@
-//! What a domain has done with memory that others own.
+//! Counters for a domain's use of externally owned memory.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// What a domain has done with memory that others own.
+/// A snapshot of a domain's use of externally owned memory.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct HostCounters {
-    /// What it holds now, bytes.
+    /// Bytes currently adopted.
     pub held_bytes: u64,
-    /// Registrations with a device, since the domain was opened.
+    /// Number of device registrations since the domain was opened.
     pub registrations: u64,
-    /// Grants to a device, and WRITEs of one: transfers in which no processor copied.
+    /// Number of zero-copy transfers: device grants and device WRITEs.
     pub device_transfers: u64,
-    /// Their bytes.
+    /// Bytes in those transfers.
     pub device_bytes: u64,
 }
 
-/// The same, as it is counted.
+/// The live counters behind `HostCounters`.
 #[derive(Default)]
 pub(crate) struct AtomicHostCounters {
     held_bytes: AtomicU64,

@@ -1,9 +1,8 @@
-//! Memory of another device than the processor, such as a GPU's, for the peers of a domain to read and write. Only an RDMA device reaches it, by a
-//! DMA-BUF: what the kernel hands from one driver to the other.
+//! Device memory, such as a GPU's, that a domain's peers can read and write. Only an RDMA device can access it, through a DMA-BUF, the kernel's mechanism for sharing memory between drivers.
 //!
-//! Nothing here looks at its bytes: there are no buffers of it, only grants ([`crate::Connection::grant_device_read`]).
+//! The CPU never touches its bytes, so it has no buffers, only grants ([`crate::Connection::grant_device_read`]).
 //!
-//! Invariant: as of [`super::host`], the owner is dropped after the last grant and registration.
+//! Invariant: as in [`super::host`], the owner is dropped after the last grant and registration.
 
 use super::buffer::Keepalive;
 use super::host::{AdoptedMemory, DmaBuf};
@@ -13,23 +12,21 @@ use std::fmt;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
-/// Where memory of a device lies, as its driver says.
+/// A range of device memory, as described by its driver.
 pub struct DeviceMemory {
-    /// The first byte, as the device addresses it. Its place in a page is the same in the DMA-BUF.
+    /// Device address of the first byte. Its offset within a page is the same in the DMA-BUF.
     pub address: u64,
-    /// How many.
     pub bytes: usize,
     /// Whether peers may write to it.
     pub is_writable: bool,
-    /// The DMA-BUF.
     pub file: OwnedFd,
-    /// Where the first byte is in it.
+    /// Offset of the first byte in the DMA-BUF.
     pub offset: u64,
-    /// Dropped when no device can reach the memory any more.
+    /// Dropped once no device can access the memory.
     pub owner: Box<dyn Any + Send + Sync>,
 }
 
-/// Memory of a device that a domain knows. Clones share it.
+/// Device memory adopted by a domain. Clones share it.
 #[derive(Clone)]
 pub struct DeviceRegion {
     host: Arc<AdoptedMemory>,
@@ -37,7 +34,7 @@ pub struct DeviceRegion {
 }
 
 impl Pool {
-    /// Makes memory of a device usable for the connections of this pool's domain. Costs nothing yet.
+    /// Makes device memory usable by this domain's connections. It is registered lazily.
     pub fn adopt_device(&self, memory: DeviceMemory) -> DeviceRegion {
         let DeviceMemory { address, bytes, is_writable, file, offset, owner } = memory;
         let dma_buf = DmaBuf { file, offset };
@@ -52,7 +49,6 @@ impl Pool {
 }
 
 impl DeviceRegion {
-    /// How many bytes.
     pub fn bytes(&self) -> usize {
         self.host.bytes()
     }
@@ -62,7 +58,7 @@ impl DeviceRegion {
         self.host.is_writable()
     }
 
-    /// The same memory, whose grants hold something: it is dropped when this and they are gone, whoever is granted other parts.
+    /// Returns a handle to the same memory that holds `keepalive` until the handle and its grants are dropped, regardless of other handles' grants.
     pub fn with_keepalive(&self, keepalive: impl Send + Sync + 'static) -> Self {
         Self { host: self.host.clone(), keepalive: Some(Arc::new(keepalive)) }
     }

@@ -1,19 +1,16 @@
-//! Memory that somebody else owns, for the connections of a domain to work in: the buffers of a training job.
+//! Externally owned memory that a domain's connections use directly, such as the buffers of a training job.
 //!
-//! Nothing of it is in the pool, and nothing is copied there. A [`HostRegion`](super::HostRegion) gives out the same
-//! [`Buffer`](super::Buffer)s and [`Frozen`](super::Frozen)s as the pool does; they can be granted and posted like any other, over the providers that can reach them:
+//! It is never copied into the pool. A [`HostRegion`](super::HostRegion) hands out the same [`Buffer`](super::Buffer)s and [`Frozen`](super::Frozen)s as the pool does, which can be granted and posted as usual over the providers that can reach them:
 //!
 //! | | `shm` | `tcp` | `verbs` |
 //! |---|---|---|---|
 //! | granted for writing, target of a READ | yes | yes | yes |
 //! | granted for reading, source of a WRITE | no: a peer maps the pool and nothing else | yes | yes |
 //!
-//! A device gets to know it when it first needs it, once, in the protection domain of the pool and without a right for anybody else;
-//! a peer gets at it by grants alone, as at the pool: exact range, one right, one connection.
+//! It is registered with a device once, on first use, in the pool's protection domain and without remote access rights. As with the pool, a peer can access it only through a grant: an exact range, one right, one connection.
 //!
-//! Invariant: the owner is dropped after the last buffer, operation, grant, window and registration that was made of its memory. So
-//! a future that is dropped, or a caller that gives up, frees nothing under a transfer.
-#![allow(unsafe_code)] // Memory is described by a pointer and a length here.
+//! Invariant: the owner is dropped after the last buffer, operation, grant, window and registration that uses its memory. So a dropped future or a caller's timeout never frees memory during a transfer.
+#![allow(unsafe_code)] // This module describes memory by pointer and length.
 
 #[cfg(feature = "verbs")]
 use super::counters::AtomicHostCounters;
@@ -27,65 +24,62 @@ use std::sync::Arc;
 #[cfg(feature = "verbs")]
 use std::time::Instant;
 
-/// Where it lies in the address space that peers see: behind every pool, and no real address. A peer tells one from another by the
-/// key of its grant.
+/// Base of adopted memory in the address space that peers see: beyond any pool, and not a real address. Peers tell regions apart by their grants' keys.
 const OFFSET: usize = 1 << 45;
-/// Devices want an address of theirs and the real one to lie alike in a page, huge ones included.
+/// Devices require an I/O address to have the same page offset as the real address, also for huge pages.
 const HUGE_PAGE_BYTES: usize = 2 << 20;
 
-/// The owner of memory that a domain may work in for as long as the owner lives.
+/// The owner of memory that a domain may use for as long as the owner lives.
 ///
-/// Dropping it gives the memory back. That happens on any thread, in the middle of a transfer's end: it must not wait for anything.
+/// Dropping the owner releases the memory. That may happen on any thread, during a transfer's completion, so it must not block.
 ///
 /// # Safety
 ///
-/// - `bytes` bytes from `start` are mapped and initialised, and stay so until the owner is dropped; they can be written to if
-///   `is_writable` says so. All three answers never change.
+/// - `bytes` bytes from `start` must be mapped and initialised until the owner is dropped, and writable if `is_writable` returns true. All three methods must always return the same values.
 pub unsafe trait HostMemory: Send + Sync + 'static {
-    /// The first byte.
+    /// Returns the address of the first byte.
     fn start(&self) -> NonNull<u8>;
-    /// How many.
     fn bytes(&self) -> usize;
-    /// Whether they can be written to.
+    /// Returns whether the memory is writable.
     fn is_writable(&self) -> bool;
 }
 
-/// What devices have said to some memory.
+/// The device registrations of some adopted memory.
 #[cfg(feature = "verbs")]
 #[derive(Default)]
 pub(crate) struct Registrations {
-    /// Each as its provider made it, who alone knows the type. It ends when it is dropped.
+    /// Provider-specific registrations. Dropping one deregisters it.
     pub(crate) entries: Vec<Arc<dyn Any + Send + Sync>>,
-    /// When a device last refused it.
+    /// When a registration last failed.
     pub(crate) last_failure: Option<Instant>,
 }
 
-/// Where RDMA devices find memory that is not the processor's.
+/// The DMA-BUF through which RDMA devices access device memory.
 #[cfg_attr(not(feature = "verbs"), allow(dead_code))]
 pub(crate) struct DmaBuf {
     pub(crate) file: OwnedFd,
-    /// Of the first byte.
+    /// Offset of the first byte in the file.
     pub(crate) offset: u64,
 }
 
-/// Memory that somebody else owns, as all buffers and grants made of it hold it.
+/// Externally owned memory, shared by all its buffers and grants.
 pub(crate) struct AdoptedMemory {
-    /// Before the memory.
+    /// Must be dropped before the memory.
     #[cfg(feature = "verbs")]
     pub(crate) registered: Mutex<Registrations>,
-    /// Its domain's.
+    /// The domain's pool.
     pub(super) pool: Arc<PagePool>,
-    /// Of memory of a device: an address of the device's, which nobody here follows.
+    /// For device memory, this is a device address and is never dereferenced.
     start: NonNull<u8>,
     bytes: usize,
     is_writable: bool,
-    /// Of memory of a device.
+    /// Set for device memory.
     dma_buf: Option<DmaBuf>,
-    /// Goes last.
+    /// Must be dropped last.
     _memory: Box<dyn Any + Send + Sync>,
 }
 
-// SAFETY: the pointer is the owner's, which is `Send` and `Sync`; who may touch which byte is decided by the owners of its parts.
+// SAFETY: the pointer belongs to the owner, which is `Send` and `Sync`. Access to each byte is controlled by the buffer that covers it.
 unsafe impl Send for AdoptedMemory {}
 // SAFETY: as above.
 unsafe impl Sync for AdoptedMemory {}
@@ -96,7 +90,7 @@ impl AdoptedMemory {
         Self::from_parts(pool, range, None, Box::new(memory))
     }
 
-    /// The same of memory of a device, for grants alone.
+    /// Adopts device memory, which can only be used for grants.
     pub(super) fn on_device(
         pool: Arc<PagePool>,
         (address, bytes, is_writable): (u64, usize, bool),
@@ -131,7 +125,7 @@ impl AdoptedMemory {
         self.start
     }
 
-    /// Where it begins, as a pool's parts begin somewhere in their pool.
+    /// Returns the memory's offset in the address space that peers see.
     pub(crate) fn offset(&self) -> usize {
         OFFSET + self.start.as_ptr() as usize % HUGE_PAGE_BYTES
     }
@@ -144,7 +138,7 @@ impl AdoptedMemory {
         self.is_writable
     }
 
-    /// Where devices find it, if it is not the processor's.
+    /// Returns the DMA-BUF, for device memory.
     #[cfg_attr(not(feature = "verbs"), allow(dead_code))]
     pub(crate) fn dma_buf(&self) -> Option<&DmaBuf> {
         self.dma_buf.as_ref()

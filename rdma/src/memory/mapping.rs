@@ -1,7 +1,7 @@
-//! A memfd of our own, mapped writable once and then sealed: nobody can shrink, grow or map it writable again.
+//! A memfd that is mapped writable once and then sealed, so that it cannot be shrunk, grown or mapped writable again.
 //!
-//! Peers of the `shm` provider map the same file, so they can neither take a page away under us nor write to one.
-#![allow(unsafe_code)] // mmap and the slices of what it returned: this is where registered memory comes from.
+//! Peers of the `shm` provider map the same file; the seals keep them from truncating it or writing to it.
+#![allow(unsafe_code)] // All registered memory comes from the mmap calls here.
 
 #[cfg(feature = "verbs")]
 use super::partitions::NumaPartition;
@@ -12,11 +12,11 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::ptr::{NonNull, null_mut};
 use std::sync::Once;
 
-/// Seals that a peer asks for before it maps our memory.
+/// The seals that a peer requires before it maps our memory.
 pub(crate) const SEALS: SealFlags =
     SealFlags::SHRINK.union(SealFlags::GROW).union(SealFlags::FUTURE_WRITE).union(SealFlags::SEAL);
 
-/// The huge pages that are asked for.
+/// The requested huge page size.
 const HUGE_PAGE_BYTES: usize = 2 << 20;
 
 /// Shared memory that only this process can write to.
@@ -27,21 +27,18 @@ pub(crate) struct Mapping {
     file: OwnedFd,
 }
 
-// SAFETY: the mapping is plain memory, valid on every thread until it is unmapped in `drop`; who may touch which byte is
-// decided by the owners of its parts (`Buffer`, `shm::Control`).
+// SAFETY: the mapping is plain memory, valid on every thread until `drop` unmaps it. Access to each byte is controlled by the owner of that part (`Buffer`, `shm::Control`).
 unsafe impl Send for Mapping {}
 // SAFETY: as above; `Mapping` itself hands out only the base address.
 unsafe impl Sync for Mapping {}
 
 impl Mapping {
-    /// Zeroed memory of `bytes` (a positive multiple of the page size), named in `/proc/PID/maps`. Pages become resident
-    /// when they are first touched.
+    /// Maps `bytes` of zeroed memory (a positive multiple of the page size), shown as `name` in `/proc/PID/maps`. Pages become resident on first access.
     pub(crate) fn create(name: &str, bytes: usize) -> io::Result<Self> {
         Self::with_flags(name, bytes, MemfdFlags::empty())
     }
 
-    /// The same, and the kernel is asked to make huge pages of the ordinary ones, which it does by default for no memory that is shared
-    /// (`shmem_enabled` in Linux' Documentation/admin-guide/mm/transhuge.rst).
+    /// Like `create`, but requests transparent huge pages. By default the kernel does not use them for shared memory (see `shmem_enabled` in Linux's Documentation/admin-guide/mm/transhuge.rst).
     pub(crate) fn create_large(name: &str, bytes: usize) -> io::Result<Self> {
         let mapping = Self::create(name, bytes)?;
         mapping.advise_huge_pages();
@@ -52,7 +49,7 @@ impl Mapping {
         Ok(mapping)
     }
 
-    /// The same, each part of its NUMA node if that has enough.
+    /// Like `create_large`, with each partition preferring its NUMA node.
     #[cfg(feature = "verbs")]
     pub(super) fn create_near(name: &str, bytes: usize, parts: &[NumaPartition]) -> io::Result<Self> {
         let mapping = Self::create_large(name, bytes)?;
@@ -60,8 +57,7 @@ impl Mapping {
         Ok(mapping)
     }
 
-    /// The same, of huge pages where the system has set enough of them aside: a device and a processor then look up an address faster. No
-    /// peer over `shm` takes such memory. All of it is resident at once.
+    /// Like `create_near`, but uses reserved huge pages if there are enough, which speeds up address translation for devices and CPUs. Such memory is fully resident immediately, and `shm` peers reject it.
     #[cfg(feature = "verbs")]
     pub(super) fn create_for_devices(name: &str, bytes: usize, parts: &[NumaPartition]) -> io::Result<Self> {
         Self::with_huge_pages(name, bytes, parts).or_else(|error| {
@@ -76,7 +72,7 @@ impl Mapping {
             return Err(io::ErrorKind::InvalidInput.into());
         }
         let mapping = Self::with_flags(name, bytes, MemfdFlags::HUGETLB | MemfdFlags::HUGE_2MB)?;
-        // Before Linux 5.13 such a file could be written through another mapping in spite of its seal.
+        // Before Linux 5.13, a sealed hugetlb file could still be written through another mapping.
         if !mapping.is_sealed() {
             return Err(io::ErrorKind::Unsupported.into());
         }
@@ -85,8 +81,7 @@ impl Mapping {
         Ok(mapping)
     }
 
-    /// Takes all pages now. Huge ones are only promised until then, and a control group that may have none ends who touches one by SIGBUS.
-    /// Not by `fallocate`, which knows nothing of the preferred node.
+    /// Faults in all pages now. Until then huge pages are only reserved, and touching one raises SIGBUS if the cgroup allows none. `fallocate` would ignore the preferred NUMA node.
     #[cfg(feature = "verbs")]
     fn populate(&self) -> io::Result<()> {
         // SAFETY: the range is this mapping, and the advice changes no contents.
@@ -94,7 +89,7 @@ impl Mapping {
         Ok(())
     }
 
-    /// Whether nobody else can map the file to write to it.
+    /// Returns whether the file rejects new writable mappings.
     #[cfg(any(test, feature = "verbs"))]
     fn is_sealed(&self) -> bool {
         let access = ProtFlags::READ | ProtFlags::WRITE;
@@ -103,7 +98,7 @@ impl Mapping {
         else {
             return true;
         };
-        // SAFETY: the mapping that was just made, which nobody has seen.
+        // SAFETY: this is the mapping created above, to which there are no references.
         if let Err(error) = unsafe { munmap(writable, self.bytes) } {
             tracing::debug!(%error, "failed to unmap memory");
         }
@@ -123,7 +118,7 @@ impl Mapping {
         Ok(mapping)
     }
 
-    /// Asks for huge pages; a host that grants none is as correct, only slower.
+    /// Requests transparent huge pages. Failure only costs performance.
     fn advise_huge_pages(&self) {
         // SAFETY: the range is this mapping, and the advice changes no contents.
         let advised = unsafe { madvise(self.base.as_ptr().cast(), self.bytes, Advice::LinuxHugepage) };
@@ -132,7 +127,7 @@ impl Mapping {
         }
     }
 
-    /// Prefers the NUMA node of a part for its pages, none of which is resident yet; pages of another are as correct, only slower.
+    /// Sets the preferred NUMA node for a partition, whose pages must not be resident yet. Failure only costs performance.
     #[cfg(feature = "verbs")]
     fn prefer_node(&self, part: &NumaPartition) {
         const PREFERRED: libc::c_long = 1; // MPOL_PREFERRED of linux/mempolicy.h
@@ -143,7 +138,7 @@ impl Mapping {
         let bits = nodes.len() * 64 + 1;
         debug_assert!(within.end <= self.bytes);
         let start = self.base.as_ptr().wrapping_add(within.start);
-        // SAFETY: the range is inside this mapping, the mask as long as it is said to be; a policy changes no contents.
+        // SAFETY: the range is inside this mapping, the mask has the stated length, and a policy changes no contents.
         let set = unsafe {
             libc::syscall(libc::SYS_mbind, start, within.len(), PREFERRED, nodes.as_ptr(), bits, 0)
         };
@@ -152,23 +147,22 @@ impl Mapping {
         }
     }
 
-    /// The first byte.
+    /// Returns the address of the first byte.
     pub(crate) fn base(&self) -> NonNull<u8> {
         self.base
     }
 
-    /// How many bytes.
     pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// The file, to pass to a peer.
+    /// Returns the file descriptor, to pass to a peer.
     pub(crate) fn file(&self) -> BorrowedFd<'_> {
         self.file.as_fd()
     }
 }
 
-/// Says what would help, where the kernel makes no huge pages of shared memory.
+/// Logs how to enable huge pages for shared memory if they are disabled.
 fn log_huge_page_hint() {
     let setting = std::fs::read_to_string("/sys/kernel/mm/transparent_hugepage/shmem_enabled");
     if setting.is_ok_and(|setting| setting.contains("[never]") || setting.contains("[deny]")) {
@@ -180,7 +174,7 @@ fn log_huge_page_hint() {
 
 impl Drop for Mapping {
     fn drop(&mut self) {
-        // SAFETY: mapped in `create` with this base and length, and unmapped only here, when no owner of a part is left.
+        // SAFETY: mapped in `create` with this base and length, and unmapped only here, after all its buffers are gone.
         if let Err(error) = unsafe { munmap(self.base.as_ptr().cast(), self.bytes) } {
             tracing::error!(%error, "failed to unmap registered memory");
         }
@@ -196,7 +190,7 @@ mod tests {
         for bytes in [4096, HUGE_PAGE_BYTES, HUGE_PAGE_BYTES + 4096] {
             let mapping = Mapping::create_large("tenfour-test", bytes).unwrap();
             assert!(mapping.is_sealed() && mapping.bytes() == bytes);
-            // SAFETY: inside the mapping, which nobody writes to.
+            // SAFETY: the address is inside the mapping, and there are no writers.
             assert_eq!(unsafe { mapping.base().add(bytes - 1).read() }, 0);
         }
         #[cfg(feature = "verbs")]
@@ -209,7 +203,7 @@ mod tests {
             )
             .unwrap();
             assert!(mapping.is_sealed() && mapping.bytes() == bytes);
-            // SAFETY: inside the mapping, which nobody writes to.
+            // SAFETY: the address is inside the mapping, and there are no writers.
             assert_eq!(unsafe { mapping.base().add(bytes - 1).read() }, 0);
         }
         // SAFETY: a mapping is made and never touched.

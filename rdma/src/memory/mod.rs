@@ -1,10 +1,8 @@
-//! Registered memory: one mapping, handed out in buffers whose type says who may touch them; and, as the same types, memory that
-//! somebody else owns ([`host`]).
+//! Registered memory: one mapping, divided into buffers whose types control access. Externally owned memory ([`host`]) uses the same types.
 //!
-//! A [`Buffer`] is unique and writable, a [`Frozen`] shared and immutable; each returns to its [`Pool`] when the last owner
-//! drops it, and an operation or a grant is an owner. Nothing here knows of peers.
+//! A [`Buffer`] is unique and writable, and a [`Frozen`] is shared and immutable. Each returns to its [`Pool`] when its last owner drops it; operations and grants count as owners. This module knows nothing about peers.
 //!
-//! Invariant: a byte of the mapping belongs to at most one `Buffer` (or the `Frozen`s made of it) at any time.
+//! Invariant: at any time, each byte of the mapping belongs to at most one `Buffer`, or to the `Frozen`s made from it.
 
 mod allocator;
 mod buffer;
@@ -30,5 +28,5 @@ pub use pages::LeaseError;
 pub use pool::Pool;
 pub use region::HostRegion;
 
-/// Buffers begin and end on multiples of this, bytes: what a page is, and what direct I/O asks for.
+/// Buffer alignment: the page size, which direct I/O also requires.
 pub(crate) const PAGE_BYTES: usize = 4096;

@@ -1,8 +1,8 @@
-//! The pages of a pool, leased in order of arrival.
+//! A pool's pages, leased in FIFO order.
 //!
-//! Fair on purpose: a large lease that waits is served before any smaller one that came later, so that nobody starves.
+//! The queue is deliberately fair: a waiting large lease is served before later, smaller ones, so that it cannot starve.
 //!
-//! Invariant: while someone waits, nobody who came later gets memory.
+//! Invariant: while a lease waits, no later one gets memory.
 
 use super::PAGE_BYTES;
 use super::allocator::Allocator;
@@ -18,41 +18,36 @@ use std::sync::{Arc, OnceLock};
 use thiserror::Error;
 use tokio::sync::oneshot;
 
-/// Leases of one pool that may wait.
+/// Maximum number of waiting leases per pool.
 const WAITERS_MAX: usize = 65_536;
 
-/// Why no buffer was leased.
+/// Failure to lease a buffer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum LeaseError {
-    /// No wait can help.
+    /// The request can never be satisfied.
     #[error("requested {bytes} bytes from a pool of only {capacity_bytes}")]
-    LargerThanPool {
-        /// What was asked for.
-        bytes: usize,
-        /// All there is.
-        capacity_bytes: usize,
-    },
-    /// Too many are waiting already.
+    LargerThanPool { bytes: usize, capacity_bytes: usize },
+    /// Too many leases are already waiting.
     #[error("too many requests are waiting for pool memory")]
     Overloaded,
 }
 
 impl LeaseError {
-    /// Whether the same call can succeed later.
+    /// Returns whether a retry can succeed.
     pub fn is_retryable(self) -> bool {
         self == Self::Overloaded
     }
 }
 
-/// What all owners of a pool's memory share.
+/// State shared by a pool and all its buffers.
 pub(super) struct PagePool {
     pub(super) mapping: Mapping,
     parts: Vec<NumaPartition>,
     state: Mutex<State>,
-    /// Whether `state.waiters` has anyone, to be read without the lock.
+    /// Whether `state.waiters` is non-empty; readable without the lock.
     has_waiters: AtomicBool,
     reclaim: OnceLock<Box<dyn Fn() + Send + Sync>>,
-    /// Of memory that is not in the pool.
+    /// Counters for externally owned memory.
     pub(super) host: AtomicHostCounters,
 }
 
@@ -66,7 +61,7 @@ struct Waiter {
     grant: oneshot::Sender<Pages>,
 }
 
-/// Consecutive pages with one owner; they return to the pool when this is dropped.
+/// A run of pages with a single owner, returned to the pool on drop.
 pub(super) struct Pages {
     pool: Arc<PagePool>,
     first: u32,
@@ -78,12 +73,12 @@ impl Pages {
         &self.pool
     }
 
-    /// Where they begin in the pool, bytes.
+    /// Returns their byte offset in the pool.
     pub(super) fn offset(&self) -> usize {
         self.first as usize * PAGE_BYTES
     }
 
-    /// The same pages a second time, as no correct program has them: they go back to the pool with the first owner.
+    /// Aliases the pages, for planted bugs only. They return to the pool with the original.
     #[cfg(feature = "planted-bugs")]
     pub(super) fn duplicate_unsound(&self) -> Self {
         Self { pool: Arc::clone(&self.pool), first: self.first, count: 0 }
@@ -97,7 +92,7 @@ impl Drop for Pages {
 }
 
 impl PagePool {
-    /// At least so many bytes, in parts on these NUMA nodes, of memory that `map` makes.
+    /// Creates a pool of at least `bytes`, partitioned over the NUMA `nodes`. `map` creates the memory.
     pub(super) fn create(
         bytes: usize,
         nodes: &[usize],
@@ -120,7 +115,7 @@ impl PagePool {
         }))
     }
 
-    /// So many pages, unless there is no room now or someone waits; on the NUMA node `near`, or else the caller's, if it has so many.
+    /// Leases `count` pages if they are free and no other lease is waiting. Prefers the NUMA node `near`, or else the caller's.
     pub(super) fn try_lease(self: &Arc<Self>, count: u32, near: Option<usize>) -> Option<Pages> {
         self.try_allocate(count, near).or_else(|| {
             self.reclaim();
@@ -150,7 +145,7 @@ impl PagePool {
         self.parts.iter().find(|part| part.node == node)
     }
 
-    /// So many pages, when their turn comes. Dropping the future gives up the turn. Who has to wait takes what comes, on any node.
+    /// Leases `count` pages, waiting in FIFO order; dropping the future leaves the queue. A lease that has to wait ignores NUMA preferences.
     pub(super) async fn lease(
         self: &Arc<Self>,
         count: u32,
@@ -174,29 +169,29 @@ impl PagePool {
         let mut guard = WaitGuard { pool: self, granted: Some(granted) };
         self.reclaim();
         match guard.granted.as_mut() {
-            // The sender lives in the queue of a pool that `self` keeps alive, until it is used.
+            // The sender is never dropped unused: it is in the queue of a pool that `self` keeps alive.
             Some(granted) => granted.await.map_err(|_| LeaseError::Overloaded),
             None => Err(LeaseError::Overloaded),
         }
     }
 
-    /// Pages that nobody owns now; not necessarily in one piece.
+    /// Returns the number of free pages, which need not be contiguous.
     pub(super) fn free_pages(&self) -> u32 {
         self.state.lock().allocator.free_pages()
     }
 
-    /// Whether someone waits.
+    /// Returns whether any lease is waiting.
     pub(super) fn has_waiters(&self) -> bool {
         self.has_waiters.load(Ordering::Acquire)
     }
 
-    /// What to do when there is no room: it may make finished operations let go of their memory. Set once.
+    /// Sets the callback for memory shortages, which may release the buffers of completed operations. Can be set only once.
     pub(super) fn on_shortage(&self, reclaim: impl Fn() + Send + Sync + 'static) {
-        // A second one would be a second domain with this pool, and there is none.
+        // Cannot fail, since a pool belongs to a single domain.
         let _ = self.reclaim.set(Box::new(reclaim));
     }
 
-    /// Called without any lock: what it frees comes back through `release`.
+    /// Must be called without locks, since freed pages come back through `release`.
     fn reclaim(&self) {
         if let Some(reclaim) = self.reclaim.get() {
             reclaim();
@@ -233,14 +228,14 @@ impl PagePool {
     }
 }
 
-/// Outside the lock: a waiter that has just gone returns its pages by dropping them, which takes the lock again.
+/// Must be called outside the lock: the pages of a cancelled waiter are dropped here, which takes the lock again.
 fn wake_waiters(served: Vec<(oneshot::Sender<Pages>, Pages)>) {
     for (grant, pages) in served {
         drop(grant.send(pages));
     }
 }
 
-/// A turn in the queue; when it is given up, those behind it may be servable.
+/// A position in the wait queue. Dropping it may unblock the waiters behind it.
 struct WaitGuard<'a> {
     pool: &'a Arc<PagePool>,
     granted: Option<oneshot::Receiver<Pages>>,

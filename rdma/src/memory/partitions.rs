@@ -1,12 +1,12 @@
-//! Which pages of a pool lie on which NUMA node: an equal part on each node that has a device.
+//! NUMA partitions of a pool: an equal share on each node that has a device.
 //!
-//! A pool is one mapping and one registration for each device all the same. Where there is one node there is one part, which nobody asks for.
+//! The pool remains a single mapping, with one registration per device. With a single node there is one partition, which allocation ignores.
 
 #[cfg(feature = "verbs")]
 use super::PAGE_BYTES;
 use std::ops::Range;
 
-/// A huge page lies on one node.
+/// Partitions are aligned to huge pages, since a huge page belongs to one node.
 const HUGE_PAGE_PAGES: u32 = 512;
 
 /// The pages on one node.
@@ -17,14 +17,14 @@ pub(super) struct NumaPartition {
 }
 
 impl NumaPartition {
-    /// Where they are, from the pool's first byte.
+    /// Returns the partition's byte range in the pool.
     #[cfg(feature = "verbs")]
     pub(super) fn bytes(&self) -> Range<usize> {
         self.pages.start as usize * PAGE_BYTES..self.pages.end as usize * PAGE_BYTES
     }
 }
 
-/// So many pages on these nodes.
+/// Divides `pages` among `nodes`.
 pub(super) fn partition(pages: u32, nodes: &[usize]) -> Vec<NumaPartition> {
     let each = pages.div_ceil(nodes.len().max(1) as u32).next_multiple_of(HUGE_PAGE_PAGES);
     let at = |number: u32| number.saturating_mul(each).min(pages);

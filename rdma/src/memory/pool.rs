@@ -1,4 +1,4 @@
-//! One registered region, leased as buffers in order of arrival ([`super::pages`]).
+//! A registered memory region, leased as buffers in FIFO order ([`super::pages`]).
 
 use super::PAGE_BYTES;
 use super::buffer::{Buffer, Frozen};
@@ -10,11 +10,11 @@ use std::io;
 use std::ops::Range;
 use std::sync::Arc;
 
-/// One big registered region, handed out in buffers that begin on a 4 KiB boundary. Clones share it.
+/// A large registered region, leased as buffers aligned to 4 KiB. Clones share it.
 #[derive(Clone)]
 pub struct Pool {
     shared: Arc<PagePool>,
-    /// The NUMA node whose part is given out first; else that of who asks.
+    /// The preferred NUMA node; `None` means the calling thread's.
     near: Option<usize>,
 }
 
@@ -23,7 +23,6 @@ impl Pool {
         Self::with_partitions(bytes, [], |bytes, _| Mapping::create_large(name, bytes))
     }
 
-    /// In parts on these NUMA nodes, which have devices.
     #[cfg(feature = "verbs")]
     pub(crate) fn create_near(
         name: &str,
@@ -33,7 +32,7 @@ impl Pool {
         Self::with_partitions(bytes, nodes, |bytes, parts| Mapping::create_near(name, bytes, parts))
     }
 
-    /// The same, of huge pages if there are enough. Peers over `shm` cannot map it.
+    /// Like `create_near`, but uses reserved huge pages if there are enough. `shm` peers cannot map it.
     #[cfg(feature = "verbs")]
     pub(crate) fn create_for_devices(
         name: &str,
@@ -52,53 +51,53 @@ impl Pool {
         Ok(Self { shared: PagePool::create(bytes, &nodes, map)?, near: None })
     }
 
-    /// The same memory, of which what is on a device's NUMA node is given out first.
+    /// Returns a handle to the same pool that prefers the given NUMA node.
     #[cfg(feature = "verbs")]
     pub(crate) fn near(&self, node: Option<usize>) -> Self {
         Self { shared: self.shared.clone(), near: node }
     }
 
-    /// A buffer of `bytes`, unless there is no room now or someone waits.
+    /// Leases a buffer of `bytes` if there is space and no other lease is waiting.
     pub fn try_lease(&self, bytes: usize) -> Option<Buffer> {
         let pages = self.pages_for(bytes)?;
         Some(Buffer::from_pool(self.shared.try_lease(pages, self.near)?, bytes))
     }
 
-    /// A buffer of `bytes`, when its turn comes. Dropping the future gives up the turn.
+    /// Leases a buffer of `bytes`, waiting in FIFO order. Dropping the future leaves the queue.
     pub async fn lease(&self, bytes: usize) -> Result<Buffer, LeaseError> {
         let too_large = LeaseError::LargerThanPool { bytes, capacity_bytes: self.capacity_bytes() };
         let pages = self.pages_for(bytes).ok_or(too_large)?;
         Ok(Buffer::from_pool(self.shared.lease(pages, self.near).await?, bytes))
     }
 
-    /// The pages of a buffer; `None` when it is larger than the pool.
+    /// Returns the number of pages for `bytes`, or `None` if that exceeds the pool.
     fn pages_for(&self, bytes: usize) -> Option<u32> {
         let pages = u32::try_from(bytes.div_ceil(PAGE_BYTES).max(1)).ok();
         pages.filter(|_| bytes <= self.capacity_bytes())
     }
 
-    /// Where it lies in this process's memory, as long as a clone of it exists.
+    /// Returns the pool's virtual address range, which is valid while any clone exists.
     pub fn addresses(&self) -> Range<usize> {
         let start = self.shared.mapping.base().addr().get();
         start..start + self.capacity_bytes()
     }
 
-    /// All there is.
+    /// Returns the pool's total size.
     pub fn capacity_bytes(&self) -> usize {
         self.shared.mapping.bytes()
     }
 
-    /// What nobody owns now; not necessarily in one piece.
+    /// Returns the free bytes, which need not be contiguous.
     pub fn free_bytes(&self) -> usize {
         self.shared.free_pages() as usize * PAGE_BYTES
     }
 
-    /// Whether someone waits.
+    /// Returns whether any lease is waiting.
     pub(crate) fn has_waiters(&self) -> bool {
         self.shared.has_waiters()
     }
 
-    /// What to do when there is no room: it may make finished operations let go of their memory. Set once.
+    /// Sets the callback for memory shortages, which may release the buffers of completed operations. Can be set only once.
     pub(crate) fn on_shortage(&self, reclaim: impl Fn() + Send + Sync + 'static) {
         self.shared.on_shortage(reclaim);
     }
@@ -210,7 +209,7 @@ mod tests {
         assert_eq!(pool.free_bytes(), PAGE_BYTES);
     }
 
-    /// Resident bytes of shared memory of this process, from the kernel.
+    /// Returns the resident size of the pool's mapping, from `/proc/self/smaps`.
     fn resident_bytes(pool: &Pool) -> usize {
         let maps = std::fs::read_to_string("/proc/self/smaps").unwrap();
         let base = format!("{:x}-", pool.mapping().base().as_ptr() as usize);

@@ -1,5 +1,5 @@
-//! Buffers of memory that somebody else owns ([`super::host`]).
-#![allow(unsafe_code)] // Only callers know who else touches their memory.
+//! Buffers in externally owned memory ([`super::host`]).
+#![allow(unsafe_code)] // Only callers know what else accesses their memory.
 
 use super::buffer::{Buffer, Frozen, Keepalive};
 use super::counters::HostCounters;
@@ -10,7 +10,7 @@ use std::ops::Range;
 use std::ptr::NonNull;
 use std::sync::Arc;
 
-/// Memory of a [`HostMemory`] that a domain knows. Clones share it.
+/// A [`HostMemory`] adopted by a domain. Clones share it.
 #[derive(Clone)]
 pub struct HostRegion {
     host: Arc<AdoptedMemory>,
@@ -18,67 +18,65 @@ pub struct HostRegion {
 }
 
 impl Pool {
-    /// Makes memory of somebody else usable for the connections of this pool's domain. Costs nothing yet.
+    /// Makes externally owned memory usable by this domain's connections. It is registered lazily.
     pub fn adopt(&self, memory: impl HostMemory) -> HostRegion {
         HostRegion { host: AdoptedMemory::new(self.shared().clone(), memory), keepalive: None }
     }
 
-    /// A buffer of memory that was allocated elsewhere. It is freed, and not kept by the pool, when its last owner is gone.
+    /// Wraps a heap allocation in a buffer. When its last owner is dropped, it is freed instead of joining the pool.
     pub fn adopt_bytes(&self, bytes: Box<[u8]>) -> Buffer {
         let count = bytes.len();
         let region = self.adopt(LeakedBox(NonNull::from(Box::leak(bytes))));
-        // This is the only buffer of the region, whose memory was the box's alone.
+        // This is the region's only buffer, and the box owned the memory exclusively.
         Buffer::from_host(region.host, 0, count, true, None)
     }
 
-    /// What was done with memory of others.
+    /// Returns the counters for externally owned memory.
     pub fn host_counters(&self) -> HostCounters {
         self.shared().host.snapshot()
     }
 }
 
 impl HostRegion {
-    /// How many bytes.
     pub fn bytes(&self) -> usize {
         self.host.bytes()
     }
 
-    /// Whether buffers can be made of it.
+    /// Returns whether writable buffers can be created from the region.
     pub fn is_writable(&self) -> bool {
         self.host.is_writable()
     }
 
-    /// Where it begins in this process.
+    /// Returns the region's start address.
     pub fn start(&self) -> NonNull<u8> {
         self.host.start()
     }
 
-    /// The same memory, whose parts hold something: it is dropped when nobody works in any of them any more, whoever works in others.
+    /// Returns a handle to the same memory that holds `keepalive` until the handle and its buffers are dropped, regardless of other handles' buffers.
     pub fn holding(&self, keepalive: impl Send + Sync + 'static) -> Self {
         Self { host: self.host.clone(), keepalive: Some(Arc::new(keepalive)) }
     }
 
-    /// Whether a clone, a buffer, an operation or a grant of it exists.
+    /// Returns whether any clone, buffer, operation or grant still uses the memory.
     pub fn is_in_use(&self) -> bool {
         Arc::strong_count(&self.host) > 1
     }
 
-    /// A part of it for writing; `None` when it is not inside, or the memory is not writable.
+    /// Returns a writable buffer for `range`, or `None` if it is out of bounds or the memory is read-only.
     ///
     /// # Safety
     ///
-    /// Until the buffer, and what it was turned into, is dropped nobody else touches these bytes. Where that cannot be kept from
-    /// happening, what they then hold is anything; no decision about memory is ever made by them.
+    /// Nothing else may access these bytes until the buffer, and everything made from it, is dropped. If that cannot be prevented, their contents are unspecified; no memory management decision ever depends on them.
     pub unsafe fn buffer(&self, range: Range<usize>) -> Option<Buffer> {
         let bytes = self.checked_len(&range).filter(|_| self.host.is_writable())?;
         Some(Buffer::from_host(self.host.clone(), range.start, bytes, true, self.keepalive.clone()))
     }
 
-    /// A part of it for reading; `None` when it is not inside.
+    /// Returns a read-only view of `range`, or `None` if it is out of bounds.
     ///
     /// # Safety
     ///
-    /// As of [`HostRegion::buffer`]: until all of it is dropped nobody writes to these bytes.
+    /// As for [`HostRegion::buffer`]: nothing may write to these bytes until the view and all its clones are dropped.
     pub unsafe fn frozen(&self, range: Range<usize>) -> Option<Frozen> {
         let bytes = self.checked_len(&range)?;
         Some(Buffer::from_host(self.host.clone(), range.start, bytes, false, self.keepalive.clone()).freeze())
@@ -95,12 +93,12 @@ impl fmt::Debug for HostRegion {
     }
 }
 
-/// A box that was leaked, until it is dropped here.
+/// A leaked box, which is freed on drop.
 struct LeakedBox(NonNull<[u8]>);
 
 // SAFETY: it owns its bytes as the box did.
 unsafe impl Send for LeakedBox {}
-// SAFETY: as above; it gives out nothing but the address.
+// SAFETY: as above; it exposes only the address.
 unsafe impl Sync for LeakedBox {}
 
 // SAFETY: the bytes of a box, initialised and writable, mapped until it is dropped.
@@ -120,7 +118,7 @@ unsafe impl HostMemory for LeakedBox {
 
 impl Drop for LeakedBox {
     fn drop(&mut self) {
-        // SAFETY: leaked from a box when this was made, and given back once.
+        // SAFETY: the pointer came from `Box::leak`, and is freed only here.
         drop(unsafe { Box::from_raw(self.0.as_ptr()) });
     }
 }
@@ -130,14 +128,14 @@ mod tests {
     use super::*;
     use std::sync::atomic::{AtomicBool, Ordering};
 
-    /// Says when it is dropped.
+    /// Sets a flag when dropped.
     struct DropTracker {
         bytes: LeakedBox,
         is_writable: bool,
         dropped: Arc<AtomicBool>,
     }
 
-    // SAFETY: as of the box.
+    // SAFETY: as for `LeakedBox`.
     unsafe impl HostMemory for DropTracker {
         fn start(&self) -> NonNull<u8> {
             self.bytes.start()
@@ -169,7 +167,7 @@ mod tests {
         let pool = Pool::create("test", 4096).unwrap();
         let (memory, dropped) = tracked(true);
         let region = pool.adopt(memory);
-        // SAFETY: nobody else touches the memory.
+        // SAFETY: nothing else accesses the memory.
         let mut buffer = unsafe { region.buffer(10..30) }.unwrap();
         assert!(region.is_in_use() && pool.host_counters().held_bytes == 100);
         drop(region);
@@ -192,7 +190,7 @@ mod tests {
         let region = pool.adopt(tracked(true).0);
         let keepalive = Arc::new(());
         let borrowed = region.holding(keepalive.clone());
-        // SAFETY: nobody else touches the memory.
+        // SAFETY: nothing else accesses the memory.
         let (part, other) = unsafe { (borrowed.buffer(0..10).unwrap(), region.buffer(10..20).unwrap()) };
         drop(borrowed);
         let slice = part.freeze().slice(2..4).unwrap();
@@ -207,7 +205,7 @@ mod tests {
         let pool = Pool::create("test", 4096).unwrap();
         let (memory, _) = tracked(false);
         let region = pool.adopt(memory);
-        // SAFETY: nobody else touches the memory.
+        // SAFETY: nothing else accesses the memory.
         unsafe {
             assert!(region.buffer(0..1).is_none());
             assert!(

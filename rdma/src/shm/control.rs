@@ -1,17 +1,17 @@
-//! A control block: what one end tells the other about one connection. Written by its owner alone, read by the peer alone.
+//! The control block through which one end of a connection publishes its state. Only its owner writes it, and only the peer reads it.
 //!
 //! ```text
-//! 0    produced    bytes of descriptors ever put into the ring
-//! 64   completed   the peer's operations executed, in order
-//! 128  status      0, or why the one after `completed` was refused
-//! 192  reads done  READs of ours whose bytes we have copied out
-//! 256  sleeping    odd while the reactor sleeps; one more at each change
-//! 320  wanted      wake us when this operation of ours is completed
-//! 384  closed      0, 1: in the error state, 2: and not touching the peer's memory any more
-//! 4096 ring        RING_BYTES, a position modulo RING_BYTES
+//! 0    produced    total bytes of descriptors written to the ring
+//! 64   completed   number of the peer's operations executed, in order
+//! 128  status      0, or why the operation after `completed` was rejected
+//! 192  reads done  number of our READs whose bytes we have copied out
+//! 256  sleeping    odd while the reactor sleeps; incremented at each change
+//! 320  awaited     wake us when this operation of ours is completed
+//! 384  closed      0; 1: in the error state; 2: also no longer accessing the peer's memory
+//! 4096 ring        RING_BYTES, indexed by position modulo RING_BYTES
 //! ```
 //!
-//! Every word has a cache line of its own. There is no consumer's index: an entry is free when its operation is completed.
+//! Each word has its own cache line. There is no consumer index: an entry is free once its operation is completed.
 
 use super::peer::PeerMapping;
 use crate::memory::Mapping;
@@ -19,18 +19,18 @@ use std::io;
 use std::os::fd::BorrowedFd;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Bytes of the ring: three of the longest messages, or a send queue full of other descriptors.
+/// Ring size: enough for three maximum-size messages, or a full send queue of other descriptors.
 pub(super) const RING_BYTES: u64 = 64 << 10;
-/// Bytes of a control block.
+/// Size of a control block.
 pub(super) const CONTROL_BYTES: usize = RING_OFFSET + RING_BYTES as usize;
-/// `closed` while this end is in the error state.
+/// Value of `closed` while this end is in the error state.
 pub(super) const CLOSING: u64 = 1;
-/// `closed` when it does not touch the peer's memory any more.
+/// Value of `closed` once this end no longer accesses the peer's memory.
 pub(super) const STOPPED: u64 = 2;
 
 const RING_OFFSET: usize = 4096;
 
-/// A word of the block, by its offset.
+/// The words of the control block; the discriminants are their offsets.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(usize)]
 pub(super) enum ControlWord {
@@ -43,7 +43,7 @@ pub(super) enum ControlWord {
     Closed = 384,
 }
 
-/// Ours: read and written by us, read by the peer.
+/// This end's control block, which the peer can only read.
 pub(super) struct OwnControl {
     mapping: Mapping,
 }
@@ -57,7 +57,7 @@ impl OwnControl {
         self.word(word).load(Ordering::Acquire)
     }
 
-    /// Everything written before is seen by whoever sees this value.
+    /// Release store: a reader that sees this value also sees all earlier writes.
     pub(super) fn store(&self, word: ControlWord, value: u64) {
         self.word(word).store(value, Ordering::Release);
     }
@@ -66,7 +66,7 @@ impl OwnControl {
         self.word(word).fetch_max(value, Ordering::AcqRel);
     }
 
-    /// Copies into the ring. Callers hold the ring's lock and have checked that the peer is done with these bytes.
+    /// Copies into the ring. The caller must hold the ring's lock, and have checked that the peer has consumed these bytes.
     pub(super) fn write_ring(&self, position: u64, bytes: &[u8]) {
         let start = (position % RING_BYTES) as usize;
         let (head, tail) = bytes.split_at(bytes.len().min(RING_BYTES as usize - start));
@@ -91,7 +91,7 @@ impl OwnControl {
     }
 }
 
-/// The peer's: it may change at any time, to anything.
+/// The peer's control block. It is untrusted, and may change at any time.
 pub(super) struct PeerControl {
     mapping: PeerMapping,
 }
@@ -107,7 +107,7 @@ impl PeerControl {
             .load(Ordering::Acquire)
     }
 
-    /// Copies out of the ring, once.
+    /// Copies bytes out of the ring, reading each only once.
     pub(super) fn read_ring(&self, position: u64, into: &mut [u8]) {
         let start = position % RING_BYTES;
         let (head, tail) = into.split_at_mut(into.len().min((RING_BYTES - start) as usize));

@@ -1,11 +1,11 @@
-//! A descriptor in the ring: 40 bytes, little-endian; a SEND's message follows, padded to 8.
+//! Ring descriptors: 40 bytes, little-endian. A SEND's message follows its descriptor, padded to 8 bytes.
 //!
 //! ```text
-//! 0 kind   1 flags (bit 0: immediate is there)   2..4 zero   4..8 bytes   8..16 key
+//! 0 kind   1 flags (bit 0: has immediate)   2..4 zero   4..8 bytes   8..16 key
 //! 16..24 address (the responder's)   24..32 offset (in the initiator's pool)   32..36 immediate   36..40 zero
 //! ```
 
-/// Bytes of a descriptor.
+/// Size of an encoded descriptor.
 pub(crate) const DESCRIPTOR_BYTES: usize = 40;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -16,7 +16,7 @@ pub(crate) enum Descriptor {
 }
 
 impl Descriptor {
-    /// What it takes in the ring, with its message.
+    /// Returns the ring space for the descriptor and its message.
     pub(crate) fn ring_bytes(self) -> u64 {
         let message = match self {
             Self::Send { bytes } => u64::from(bytes),
@@ -44,7 +44,7 @@ impl Descriptor {
         encoded
     }
 
-    /// `None` for anything that `encode` does not make.
+    /// Returns `None` for any input that `encode` does not produce.
     pub(crate) fn decode(encoded: &[u8; DESCRIPTOR_BYTES]) -> Option<Self> {
         let [kind, flags, ..] = *encoded;
         let bytes = u32::from_le_bytes(*encoded.get(4..)?.first_chunk()?);

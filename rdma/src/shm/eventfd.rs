@@ -1,4 +1,4 @@
-//! Eventfds: the bell that wakes us, and the doorbell of the peer.
+//! The eventfds that wake this end's reactor and the peer's.
 
 use super::control::{ControlWord, PeerControl};
 use rustix::event::{EventfdFlags, eventfd};
@@ -16,19 +16,18 @@ pub(super) struct WakeEvent {
 impl WakeEvent {
     pub(super) fn new() -> io::Result<Self> {
         let event = eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?;
-        // SAFETY: the eventfd is owned by the `AsyncFd` from here on, and nothing closes or replaces it before that does.
+        // SAFETY: the `AsyncFd` owns the eventfd from here on, and nothing else closes or replaces it.
         Ok(Self { event: unsafe { AsyncFd::register_with_interest(event, Interest::READABLE)? } })
     }
 
-    /// Until it is rung; may be early. Every ring is a new edge for epoll, so that the counter never has to be read: one
-    /// system call less for each wake-up, and it cannot overflow in 500 years.
+    /// Waits for a wake-up, which may be spurious. Every write is a new edge for epoll, so the counter is never read. That saves a system call per wake-up, and the counter cannot overflow in 500 years.
     pub(super) async fn wait(&self) {
         if let Ok(mut ready) = self.event.readable().await {
             ready.clear_ready();
         }
     }
 
-    /// To pass to the peer.
+    /// Returns the file descriptor, to pass to the peer.
     pub(super) fn file(&self) -> BorrowedFd<'_> {
         self.event.as_fd()
     }
@@ -37,7 +36,7 @@ impl WakeEvent {
 /// Wakes the reactor of the other end.
 pub(super) struct Doorbell {
     event: OwnedFd,
-    /// The sleep that was rung for last.
+    /// The peer's `Sleeping` value at the last ring.
     last_sleep_rung: AtomicU64,
 }
 
@@ -46,8 +45,7 @@ impl Doorbell {
         Self { event, last_sleep_rung: AtomicU64::new(0) }
     }
 
-    /// Wakes the peer if it sleeps and nobody has rung for this sleep. Whatever was published before is seen by the peer,
-    /// asleep or not: it looks once more after it said that it goes to sleep (both sides store, fence, load).
+    /// Wakes the peer if it is asleep, at most once per sleep. The peer always sees earlier writes, because it checks again after announcing its sleep (both sides store, fence, load).
     pub(super) fn ring(&self, peer: &PeerControl) {
         fence(Ordering::SeqCst);
         let sleep = peer.load(ControlWord::Sleeping);
@@ -57,7 +55,7 @@ impl Doorbell {
     }
 
     pub(super) fn ring_always(&self) {
-        // Full or not an eventfd at all: the peer's own loss.
+        // Ignore errors: a full or invalid eventfd harms only the peer.
         let _ = rustix::io::write(&self.event, &1u64.to_ne_bytes());
     }
 }

@@ -1,4 +1,4 @@
-//! The asking end: descriptors into our ring, completions out of the peer's counters. Runs on whatever thread posts or waits.
+//! The initiator side: writes descriptors to our ring, and reads completions from the peer's counters. Runs on whichever thread posts or waits.
 
 use super::ShmLink;
 use super::control::{ControlWord, RING_BYTES};
@@ -8,22 +8,21 @@ use crate::engine::send_queue::{Completer, Operation, PendingOperation, SendStat
 use crate::{ConnectionError, OperationError};
 use std::sync::atomic::{Ordering, fence};
 
-/// Our ring. Locked only while the send queue is.
+/// Producer state of our ring. Locked only while the send queue is locked.
 #[derive(Default)]
 pub(super) struct Ring {
-    /// Bytes ever put in, and ever freed.
+    /// Total bytes written to the ring; `freed` is the total released.
     produced: u64,
     freed: u64,
-    /// The newest operation in it.
+    /// Sequence number of the newest operation in the ring.
     newest: u64,
-    /// Operations at the end of the send queue that found no room.
+    /// Number of operations at the tail of the send queue that did not fit in the ring.
     backlog: usize,
     reads_done: u64,
 }
 
 impl ShmLink {
-    /// Posts a chain: into the ring, or behind what waits for room in it. Someone waits for completions when there is no room, in
-    /// the ring or in the pool.
+    /// Posts a chain to the ring, or to the backlog if the ring is full. Requests a completion wake-up if the ring or the pool is out of space.
     pub(crate) fn post(
         &self,
         chain: impl Iterator<Item = (Operation, Completer)>,
@@ -46,20 +45,20 @@ impl ShmLink {
         Ok(posted)
     }
 
-    /// Someone waits for this operation (or, with the largest number, for all): the peer shall wake us when it is done.
+    /// Asks the peer to wake us when operation `sequence` completes. `u64::MAX` means all posted operations.
     pub(crate) fn request_completion(&self, sequence: u64) {
         let sequence = if sequence == u64::MAX { self.queue_pair.sends.lock().posted } else { sequence };
         self.own.store_max(ControlWord::Awaited, sequence);
-        // Either the peer sees the wish when it has completed, or we see the completion.
+        // Either the peer sees the request when it completes the operation, or we see the completion.
         fence(Ordering::SeqCst);
         if self.peer.load(ControlWord::Completed) > self.reaped.load(Ordering::Acquire) {
             self.drain();
         }
     }
 
-    /// Takes note of what the peer has completed or refused.
+    /// Processes the peer's completions and rejections.
     pub(super) fn drain(&self) {
-        // In this order: once the status is there, the count is final.
+        // Load the status first: once it is set, the count is final.
         let status = self.peer.load(ControlWord::Status);
         let completed = self.peer.load(ControlWord::Completed);
         let (drained, concerns_peer) = {
@@ -77,7 +76,7 @@ impl ShmLink {
             Ok(count) => self.queue_pair.sends.release(count),
             Err(error) => self.fail(ConnectionError::Operation(error), error),
         }
-        // That we know of its completions is nothing to wake it for.
+        // Reaping completions alone is no reason to wake the peer.
         if concerns_peer {
             self.doorbell.ring(&self.peer);
         }
@@ -87,7 +86,7 @@ impl ShmLink {
         }
     }
 
-    /// Completes what is done, copying the bytes of READs out of the peer's pool.
+    /// Completes operations up to `completed`, copying the data of READs from the peer's pool.
     fn complete(
         &self,
         state: &mut SendState,
@@ -116,7 +115,7 @@ impl ShmLink {
         Ok(count)
     }
 
-    /// Puts into the ring what it has room for, in order.
+    /// Moves backlogged operations into the ring, in order, while they fit.
     fn place(&self, state: &mut SendState, ring: &mut Ring) {
         let first = state.pending.len().saturating_sub(ring.backlog);
         for entry in state.pending.range_mut(first..) {

@@ -1,28 +1,19 @@
-//! The fabric between processes of one host, over shared memory that each end only exports for reading.
+//! The `shm` provider: connects processes on one host through shared memory that each end exports read-only.
 //!
-//! For each connection, each end exports a **control block** ([`control`]): a ring of descriptors that it posts, and counters
-//! of what it has executed of the peer's ring. For all its connections it exports its **pool**. The peer maps both read-only
-//! from sealed memfds: nobody can write to, or take away, what the other relies on. A unix socket passes the descriptors after
-//! both ends proved the cluster key, and hangs up when the peer dies, however it dies.
+//! Each end exports one **control block** ([`control`]) per connection, with a ring of its posted descriptors and counters of the peer's operations that it has executed. It also exports its **pool**, which all its connections share. The peer maps both read-only from sealed memfds, so neither end can modify or truncate memory that the other relies on. A Unix socket passes the file descriptors after both ends have authenticated with the cluster key, and closes when the peer dies for any reason.
 //!
-//! - WRITE: the responder checks its grant and copies out of the initiator's pool. One copy, and no revoked initiator, however
-//!   late it wakes, can touch the target.
-//! - READ: the responder checks its grant and pins the bytes (they are immutable); the initiator copies them out of the
-//!   responder's pool and says that it is done, which unpins them. One copy; the pin lasts until then or until the initiator
-//!   is dead.
+//! - WRITE: the responder checks the grant and copies from the initiator's pool. This takes one copy, and an initiator whose grant was revoked can never touch the target, however late it runs.
+//! - READ: the responder checks the grant and pins the immutable bytes. The initiator copies them from the responder's pool and reports that it is done, which unpins them. This takes one copy; the pin also ends if the initiator dies.
 //! - SEND: the message travels in the ring.
 //!
-//! What it cannot do: keep a peer from *looking* at the rest of the pool. Peers of one pool trust each other with its contents;
-//! a client from outside gets a domain of its own. A hostile peer can also make the eventfd that it shares with us block.
+//! Limits: a peer can *read* the rest of the pool. Peers of one pool must trust each other with its contents, so an external client gets its own domain. A hostile peer can also make the eventfd that it shares with us block.
 //!
-//! Nothing in a peer's memory is read twice: a descriptor is copied out, then checked, then used. A peer that lies harms only itself.
+//! Peer memory is never read twice: a descriptor is copied out, then validated, then used. A malicious peer harms only itself.
 //!
-//! Bells (eventfds) are rung only when the other end said that it sleeps, once for each sleep; a completion rings only when
-//! someone awaits it.
+//! An eventfd is signalled only if the other end has announced that it sleeps, and once per sleep; a completion signals it only if it is awaited.
 //!
-//! Invariant: memory that the peer may be copying from is not reused before its completion, or before the peer has said that
-//! it stopped, or is dead.
-#![allow(unsafe_code)] // Mapping and copying from a peer's memory: `control` and `peer`.
+//! Invariant: memory that the peer may be copying from is not reused until the operation completes, the peer reports that it has stopped, or the peer is dead.
+#![allow(unsafe_code)] // `control` and `peer` map and copy from a peer's memory.
 
 mod control;
 pub(crate) mod descriptor;
@@ -59,10 +50,10 @@ pub(crate) struct ShmLink {
     wake_event: WakeEvent,
     /// Wakes the peer.
     doorbell: Doorbell,
-    /// Only its end is of interest.
+    /// Used only to detect the peer's hangup.
     socket: UnixStream,
     ring: Mutex<Ring>,
-    /// Our operations that the peer has completed and that we have taken note of.
+    /// Number of our operations whose completions we have processed.
     reaped: AtomicU64,
     /// Memory of failed operations that the peer may still be copying from.
     quarantine: Mutex<Vec<Operation>>,
@@ -100,8 +91,7 @@ impl ShmLink {
         self.socket.as_fd()
     }
 
-    /// Enters the error state. The memory of outstanding WRITEs goes to quarantine until the reactor knows that the peer
-    /// has stopped.
+    /// Enters the error state. The buffers of outstanding WRITEs are quarantined until the reactor knows that the peer has stopped.
     pub(crate) fn fail(&self, reason: ConnectionError, oldest: OperationError) {
         let Some(mut quarantined) = self.queue_pair.fail(reason, oldest) else { return };
         quarantined.retain(|operation| matches!(operation, Operation::Write { .. }));
@@ -113,7 +103,7 @@ impl ShmLink {
 }
 
 impl Drop for ShmLink {
-    /// The reactor empties the quarantine; if the runtime ended before it could, a living peer may still be copying.
+    /// The reactor normally empties the quarantine. If the runtime shut down first, a live peer may still be copying, so the buffers are leaked.
     fn drop(&mut self) {
         let quarantined = std::mem::take(self.quarantine.get_mut());
         if !quarantined.is_empty() && self.peer.load(ControlWord::Closed) != control::STOPPED {

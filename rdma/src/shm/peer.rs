@@ -1,4 +1,4 @@
-//! Memory of a peer, mapped read-only, and copied out of by bounds-checked ranges. Its bytes are never referenced in place.
+//! A read-only mapping of a peer's memory. It is accessed by bounds-checked copies, never by reference.
 
 use crate::memory::SEALS;
 use rustix::fs::{fcntl_get_seals, fstat, fstatfs};
@@ -8,10 +8,9 @@ use std::os::fd::BorrowedFd;
 use std::ptr::{NonNull, null_mut};
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// `f_type` of a memfd with ordinary pages: others can fault for want of huge pages.
+/// `f_type` of a memfd with normal pages. Other kinds can fault if huge pages run out.
 const TMPFS_MAGIC: i128 = 0x0102_1994;
-/// After copying so much out of a mapping, its pages are let go: they are the peer's, and would count as ours. Mapping them
-/// again costs a few per cent of the copy.
+/// After this many bytes are copied, the mapping's pages are released, since they would otherwise count toward our resident set. Faulting them in again costs a few per cent of the copy.
 const RESIDENT_BYTES_MAX: usize = 8 << 20;
 
 pub(super) struct PeerMapping {
@@ -26,7 +25,7 @@ unsafe impl Send for PeerMapping {}
 unsafe impl Sync for PeerMapping {}
 
 impl PeerMapping {
-    /// Maps exactly `bytes` of a memfd, if it can never shrink and never fault.
+    /// Maps a memfd of exactly `bytes`, after checking that it can never shrink or fault.
     pub(super) fn map(file: BorrowedFd<'_>, bytes: usize) -> io::Result<Self> {
         let invalid = |reason| io::Error::new(io::ErrorKind::InvalidData, reason);
         if bytes == 0 || i128::from(fstat(file)?.st_size) != bytes as i128 {
@@ -45,8 +44,7 @@ impl PeerMapping {
         self.base
     }
 
-    /// Copies a range out; `false` when it is not inside. What arrives is what the peer had there at some time during the
-    /// copy, byte by byte: a peer that writes meanwhile gets a mixture, and loses only its own data.
+    /// Copies a range out, or returns `false` if it is out of bounds. The copy is not atomic: a peer that writes concurrently gets a mix of old and new bytes, which corrupts only its own data.
     pub(super) fn copy_out(&self, offset: u64, into: &mut [u8]) -> bool {
         let Ok(offset) = usize::try_from(offset) else { return false };
         if offset.checked_add(into.len()).is_none_or(|end| end > self.bytes) {
@@ -116,7 +114,7 @@ mod tests {
         assert!(!peer.copy_out(8191, &mut [0; 2]) && !peer.copy_out(u64::MAX, &mut [0; 2]));
     }
 
-    /// However much is copied out of a peer's pool, little of it counts as ours.
+    /// Copying from a peer's pool must not grow our resident set without bound.
     #[test]
     fn copied_pages_do_not_stay_resident() {
         const BYTES: usize = 64 << 20;

@@ -1,6 +1,6 @@
-//! The answering end, one task for each connection: executes the peer's ring, notices its completions, sleeps between.
+//! The responder side, with one task per connection: executes the peer's ring, processes our completions, and sleeps when idle.
 //!
-//! Invariant: `closed` says STOPPED only when nothing on this end copies from the peer's memory any more.
+//! Invariant: `closed` becomes STOPPED only once this end no longer copies from the peer's memory.
 
 use super::ShmLink;
 use super::control::{CLOSING, ControlWord, RING_BYTES, STOPPED};
@@ -15,11 +15,11 @@ use std::sync::Arc;
 use std::sync::atomic::{Ordering, fence};
 use std::time::Instant;
 
-/// After copying so much, completions are announced and other tasks get their turn.
+/// Bytes copied before completions are announced and the task yields.
 const YIELD_BYTES: usize = 512 << 10;
-/// What an operation without bytes counts as, so that a stream of them ends a turn too.
+/// Nominal cost of each operation, so that a stream of empty ones also yields.
 const OPERATION_BYTES: usize = 4 << 10;
-/// While polling, other tasks get their turn after so many looks.
+/// Number of spin polls between yields.
 const POLLS_PER_YIELD: u32 = 8;
 
 pub(super) async fn run(link: Arc<ShmLink>) {
@@ -33,12 +33,12 @@ pub(super) async fn run(link: Arc<ShmLink>) {
 
 struct Reactor<'a> {
     link: &'a ShmLink,
-    /// Bytes of the peer's ring that were executed, and operations in them.
+    /// Bytes consumed from the peer's ring; `completed` counts their operations.
     consumed: u64,
     completed: u64,
-    /// What was completed when the peer was last considered for a wake-up.
+    /// The value of `completed` at the last check for whether to wake the peer.
     notified: u64,
-    /// Bytes that the peer may be copying, oldest first, and how many it had copied before them.
+    /// READ sources that the peer may still be copying, oldest first. `unpinned` counts those already released.
     pinned: VecDeque<Frozen>,
     unpinned: u64,
     sleeps: u64,
@@ -53,10 +53,10 @@ impl<'a> Reactor<'a> {
         Self { link, consumed, completed, notified, pinned, unpinned, sleeps, copied, peer_gone: false }
     }
 
-    /// Does all there is to do; `true` when it was the last time.
+    /// Does all pending work. Returns `true` once the connection has ended.
     async fn run_once(&mut self) -> bool {
         let link = self.link;
-        // Before the ring is read: all that the peer posted before it closed or died is executed.
+        // Load this before the ring, so that everything the peer posted before it closed or died is executed.
         let closed = link.peer.load(ControlWord::Closed);
         let gone = self.peer_gone;
         let incoming = self.process_ring().await;
@@ -74,11 +74,11 @@ impl<'a> Reactor<'a> {
         } else if gone {
             link.fail(ConnectionError::PeerGone, OperationError::RetryExceeded);
         }
-        // Not before `fail` is through, whoever called it: until then a READ may be copying on another thread.
+        // Stop only once `fail` has finished, on any thread: until then a READ may still be copying.
         link.own.load(ControlWord::Closed) >= CLOSING
     }
 
-    /// Executes the peer's ring up to its end.
+    /// Executes all operations in the peer's ring.
     async fn process_ring(&mut self) -> Result<(), OperationError> {
         loop {
             let produced = self.link.peer.load(ControlWord::Produced);
@@ -105,7 +105,7 @@ impl<'a> Reactor<'a> {
         }
     }
 
-    /// Executes one operation, of which `available` bytes are in the ring.
+    /// Executes the next operation. `available` is the number of unconsumed bytes in the ring.
     async fn execute_next(&mut self, available: u64) -> Result<(), OperationError> {
         let malformed = OperationError::RemoteOperation;
         let mut encoded = [0; DESCRIPTOR_BYTES];
@@ -142,7 +142,7 @@ impl<'a> Reactor<'a> {
         Ok(())
     }
 
-    /// Copies out of the peer's pool into what it was granted.
+    /// Copies from the peer's pool into the granted range.
     fn write(&mut self, (key, address, bytes): (u64, u64, u32), offset: u64) -> Result<(), OperationError> {
         if bytes == 0 {
             return Ok(());
@@ -166,8 +166,7 @@ impl<'a> Reactor<'a> {
         Ok(())
     }
 
-    /// Room in the receive queue. Our own completions are noticed while it is waited for: whoever should take from the
-    /// queue may be waiting for one.
+    /// Waits for space in the receive queue. Keeps processing our completions meanwhile, since the queue's consumer may be waiting for one.
     async fn wait_for_space(&mut self) -> Result<(), OperationError> {
         let link = self.link;
         if link.queue_pair.receives.has_space() {
@@ -192,7 +191,7 @@ impl<'a> Reactor<'a> {
         }
     }
 
-    /// Wakes the peer if it sleeps and one of the operations completed since last time is awaited.
+    /// Wakes the peer if it is asleep and awaits an operation completed since the last call.
     fn notify_peer(&mut self) {
         if self.completed == self.notified {
             return;
@@ -204,7 +203,7 @@ impl<'a> Reactor<'a> {
         self.notified = self.completed;
     }
 
-    /// Lets go of what the peer has copied.
+    /// Releases the READ sources that the peer has copied.
     fn unpin(&mut self) {
         let done = self.link.peer.load(ControlWord::ReadsDone);
         while self.unpinned < done && self.pinned.pop_front().is_some() {
@@ -212,7 +211,7 @@ impl<'a> Reactor<'a> {
         }
     }
 
-    /// Only what a turn can act upon counts, or a peer whose counters run backwards would keep us awake for ever.
+    /// Counts only work that a pass can act on; otherwise a peer whose counters decrease could keep us busy forever.
     fn has_work(&self) -> bool {
         let peer = &self.link.peer;
         peer.load(ControlWord::Produced) != self.consumed
@@ -240,7 +239,7 @@ impl<'a> Reactor<'a> {
         link.own.store(ControlWord::Sleeping, self.sleeps);
     }
 
-    /// Looks for work for as long as the domain is configured to, without sleeping.
+    /// Spins for the configured time, and returns whether work arrived.
     async fn poll(&self) -> bool {
         let spin = self.link.queue_pair.tunables.spin;
         if spin.is_zero() {
@@ -259,11 +258,11 @@ impl<'a> Reactor<'a> {
         false
     }
 
-    /// In the error state: says that we have stopped, and keeps the quarantine until the peer has, or is dead.
+    /// After a failure, announces that we have stopped, and holds the quarantine until the peer has stopped or died.
     async fn stop(&mut self) {
         let link = self.link;
         link.own.store(ControlWord::Closed, STOPPED);
-        // The rings from here on are few: no sleep is announced, none is saved.
+        // Few wake-ups remain, so ring unconditionally and stop announcing sleeps.
         link.doorbell.ring_always();
         while !self.peer_gone && link.peer.load(ControlWord::Closed) != STOPPED {
             tokio::select! {
@@ -276,8 +275,7 @@ impl<'a> Reactor<'a> {
     }
 }
 
-/// The peer's process is dead (or has dropped the connection): the kernel closes its end of the socket only after its memory
-/// is gone. Nothing else is ever said on the socket after the set-up; what is, is ignored.
+/// Resolves when the peer has died or dropped the connection. The kernel closes a dead process's socket only after its memory is gone. No data is expected after setup, and any that arrives is ignored.
 async fn wait_for_hangup(link: &ShmLink) {
     let mut byte = [0; 64];
     loop {

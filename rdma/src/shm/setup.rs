@@ -1,4 +1,4 @@
-//! Making a connection: a unix socket, the handshake, and three file descriptors each way.
+//! Connection setup over a Unix socket: the handshake, then three file descriptors in each direction.
 
 use super::control::{OwnControl, PeerControl};
 use super::eventfd::{Doorbell, WakeEvent};
@@ -21,22 +21,22 @@ use std::sync::Arc;
 use tokio::io::Interest;
 use tokio::net::UnixListener;
 
-/// Control block, pool, bell.
+/// Control block, pool and eventfd.
 const EXPORTS: usize = 3;
-/// Room for more than we expect, so that more can be told from none.
+/// More than expected, so that excess descriptors can be detected.
 const EXPORTS_MAX: usize = 8;
 
-/// File descriptors that a peer passed to us, not checked yet.
+/// Unvalidated file descriptors received from a peer.
 pub(crate) struct Exports(Vec<OwnedFd>);
 
-/// What a peer passed to us, checked and mapped.
+/// A peer's exports, validated and mapped.
 pub(super) struct Peer {
     pub(super) control: PeerControl,
     pub(super) pool: PeerMapping,
     pub(super) doorbell: Doorbell,
 }
 
-/// Listens at a path, taking over the socket of a process that is gone. Its folder may be missing: `/run` is empty after each boot.
+/// Binds a socket at `path`, replacing a stale one. Creates the parent directory, since `/run` is empty after each boot.
 pub(crate) fn bind(path: &Path) -> io::Result<UnixListener> {
     path.parent().map_or(Ok(()), std::fs::create_dir_all)?;
     if std::fs::symlink_metadata(path).is_ok_and(|found| found.file_type().is_socket()) {
@@ -130,7 +130,7 @@ fn map_exports(setup: &Setup, exports: Exports) -> Result<Peer, ConnectError> {
     })
 }
 
-/// The first byte carries the descriptors. A fresh socket takes the whole message at once.
+/// Sends a setup message with the descriptors attached to its first byte. A new socket always takes the whole message at once.
 async fn send_exports(
     socket: &UnixStream,
     bytes: &[u8; SETUP_BYTES],

@@ -1,4 +1,4 @@
-//! A peer that lies: its control block, ring and pool hold anything, and change at any time. The link may fail, and only that.
+//! Tests with a malicious peer, whose control block, ring and pool hold arbitrary, changing data. The link may fail, but nothing worse may happen.
 #![cfg(test)]
 
 use super::control::{CONTROL_BYTES, ControlWord, OwnControl, RING_BYTES, STOPPED};
@@ -25,7 +25,7 @@ const WORDS: [ControlWord; 7] = [
     ControlWord::Closed,
 ];
 
-/// Our link, and the peer's side of it in our hands.
+/// A real link whose peer side the test controls.
 struct MaliciousPeer {
     link: Arc<ShmLink>,
     connection: Connection,
@@ -97,7 +97,7 @@ proptest! {
             }
             liar.wake();
             tokio::time::sleep(Duration::from_millis(1)).await;
-            // Whatever was said: hanging up ends it, and all memory comes back.
+            // Whatever the peer wrote, a hangup ends the connection and frees all memory.
             drop(liar.socket);
             tokio::time::timeout(Duration::from_secs(5), async {
                 liar.connection.closed().await;
@@ -156,7 +156,7 @@ async fn each_violation_has_its_own_error() {
     assert_eq!(CONTROL_BYTES, 4096 + RING_BYTES as usize);
 }
 
-/// A source outside the initiator's own pool is its own mistake, even with a good grant.
+/// A source outside the initiator's pool is rejected, even with a valid grant.
 #[tokio::test]
 async fn a_source_beyond_the_pool_is_rejected() {
     let pool = Pool::create("test", 8192).unwrap();
@@ -181,7 +181,7 @@ async fn a_source_beyond_the_pool_is_rejected() {
     }
 }
 
-/// Memory of a failed WRITE stays in quarantine until the peer says that it stopped.
+/// The buffer of a failed WRITE stays quarantined until the peer reports that it has stopped.
 #[tokio::test]
 async fn quarantine_lasts_until_the_peer_has_stopped() {
     let pool = Pool::create("test", 4096).unwrap();
@@ -200,7 +200,7 @@ async fn quarantine_lasts_until_the_peer_has_stopped() {
     assert_eq!(pool.free_bytes(), 4096);
 }
 
-/// Counters that run backwards are no work: the reactor sleeps, and the link serves the rest.
+/// Decreasing counters are not work: the reactor sleeps, and the link stays connected.
 #[tokio::test]
 async fn decreasing_counters_do_not_cause_busy_loop() {
     let pool = Pool::create("test", 8192).unwrap();
@@ -233,7 +233,7 @@ async fn decreasing_counters_do_not_cause_busy_loop() {
     peer.control.store(ControlWord::Completed, 0);
     peer.control.store(ControlWord::ReadsDone, 0);
     peer.wake();
-    // On this one thread, a reactor that does not sleep would never let the timer fire.
+    // On a single thread, a busy-looping reactor would keep the timer from firing.
     tokio::time::sleep(Duration::from_millis(20)).await;
     assert!(peer.connection.is_connected());
     assert_eq!(peer.link.own.load(ControlWord::Sleeping) & 1, 1);

@@ -1,31 +1,31 @@
-//! The head of a frame: 40 bytes, little-endian, before the payload if there is one.
+//! Frame headers: 40 bytes, little-endian, followed by the payload if there is one.
 //!
 //! ```text
-//! 0 kind   1 flags (bit 0: immediate is there)   2..4 zero   4..8 payload or range length   8..16 sequence
+//! 0 kind   1 flags (bit 0: has immediate)   2..4 zero   4..8 payload or range length   8..16 sequence
 //! 16..24 key   24..32 address   32..36 immediate data or error code   36..40 zero
 //! ```
 //!
-//! Requests are numbered from 1 in each direction; answers carry the number of the request.
+//! Requests are numbered from 1 in each direction; a response carries its request's number.
 
-/// Bytes of a head.
+/// Size of an encoded header.
 pub(crate) const HEADER_BYTES: usize = 40;
 
-/// A decoded head.
+/// A decoded frame header.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Frame {
     /// Request: `bytes` of payload follow, for the granted range.
     Write { sequence: u64, key: u64, address: u64, bytes: u32, immediate: Option<u32> },
-    /// Request: answer with the bytes of the granted range.
+    /// Request: respond with the bytes of the granted range.
     Read { sequence: u64, key: u64, address: u64, bytes: u32 },
     /// Request: a message of `bytes` follows.
     Send { sequence: u64, bytes: u32 },
-    /// Answer: every request up to this one was executed.
+    /// Response: all requests up to this one were executed.
     Ack { sequence: u64 },
-    /// Answer to a READ: its bytes follow. Every request before it was executed.
+    /// Response to a READ, followed by its data. All earlier requests were executed.
     ReadData { sequence: u64, bytes: u32 },
-    /// Answer: every request before this one was executed, this one failed. The last frame.
+    /// Response: this request failed, and all earlier ones were executed. Always the last frame.
     Reject { sequence: u64, code: u32 },
-    /// The end, in order. The last frame.
+    /// Orderly close. Always the last frame.
     Bye,
 }
 
@@ -53,7 +53,7 @@ impl Frame {
         header
     }
 
-    /// `None` for anything that `encode` does not make.
+    /// Returns `None` for any input that `encode` does not produce.
     pub(crate) fn decode(header: &[u8; HEADER_BYTES]) -> Option<Self> {
         let [kind, flags, ..] = *header;
         let bytes = u32::from_le_bytes(*header.get(4..)?.first_chunk()?);
@@ -71,7 +71,7 @@ impl Frame {
             7 => Self::Bye,
             _ => return None,
         };
-        // One form for each frame: fields that a kind does not have are zero, flags are known.
+        // Require the canonical encoding: unused fields are zero, and no unknown flags are set.
         (frame.encode() == *header).then_some(frame)
     }
 }

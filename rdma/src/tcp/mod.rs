@@ -34,11 +34,11 @@ use tenfour_types::Scaled;
 use tokio::net::TcpStream;
 use writer::{Outbox, Payload};
 
-/// A silent peer is probed after this, and at this interval.
+/// Idle time before the first keep-alive probe, and the interval between probes.
 const KEEP_ALIVE: Duration = Duration::from_secs(2);
-/// So many unanswered probes end the connection.
+/// Number of unanswered probes that end the connection.
 const KEEP_ALIVE_PROBES: u32 = 3;
-/// Sent bytes that are not acknowledged by the peer's kernel for so long end the connection.
+/// The connection ends if sent data stays unacknowledged by the peer's kernel for this long.
 const USER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// One end of a connection over TCP.
@@ -50,7 +50,7 @@ pub(crate) struct TcpLink {
 }
 
 impl TcpLink {
-    /// `channel` is that of an encrypted connection.
+    /// `channel` is set for an encrypted connection.
     fn start(queue_pair: QueuePair, stream: TcpStream, channel: Option<Channel>) -> Arc<Self> {
         let (sealer, opener) = channel.map(|channel| (channel.sealer, channel.opener)).unzip();
         let (shutdown, outbox) = (ShutdownSignal::default(), Outbox::new(sealer));
@@ -63,7 +63,7 @@ impl TcpLink {
         link
     }
 
-    /// Queues a chain of frames in the order of posting, and writes what the socket takes at once.
+    /// Queues a chain's frames in posting order, and writes as much as the socket accepts immediately.
     pub(crate) fn post(
         &self,
         chain: impl Iterator<Item = (Operation, Completer)>,
@@ -86,9 +86,9 @@ impl TcpLink {
         self.stream.as_fd()
     }
 
-    /// Enters the error state, tells the peer with `last` (or a good-bye), and lets the tasks end.
+    /// Enters the error state, sends the peer `last` (by default `Bye`), and lets the tasks end.
     pub(crate) fn fail(&self, reason: ConnectionError, oldest: OperationError, last: Option<Frame>) {
-        // No peer reads our memory over TCP: what the operations held is free at once, but for a frame half written.
+        // A TCP peer never reads our memory, so the buffers are freed immediately, except for a partly written frame's.
         if let Some(held) = self.queue_pair.fail(reason, oldest) {
             drop(held);
             self.outbox.finish(last.unwrap_or(Frame::Bye));
@@ -120,7 +120,7 @@ fn request_frame(sequence: u64, operation: &Operation) -> (Frame, Payload) {
     }
 }
 
-/// Socket options of every stream inside the cluster: no delay, and a peer that vanished without a word ends it.
+/// Sets the socket options for all streams within the cluster: `TCP_NODELAY`, and timeouts that detect a vanished peer.
 pub fn configure_socket(stream: &TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
     sockopt::set_socket_keepalive(stream, true)?;

@@ -1,6 +1,6 @@
-//! Frames on their way in: the responder's engine over a stream, and the answers to what this end has asked.
+//! Incoming frames: executes the peer's requests, and handles the responses to ours.
 //!
-//! Invariant: a payload byte lands only in memory that was checked before, and that is still granted when it lands.
+//! Invariant: payload is written only to memory whose grant was checked beforehand and is still valid.
 
 use super::TcpLink;
 use super::frame::{Frame, HEADER_BYTES};
@@ -17,33 +17,33 @@ use std::time::Duration;
 use tenfour_types::Scaled;
 use tokio::time::timeout;
 
-/// Bytes read ahead: a page with its head, and most messages.
+/// Size of the read-ahead buffer: enough for a page with its header, and for most messages.
 const INPUT_BYTES: usize = 16 << 10;
-/// Other tasks get their turn after so many bytes.
+/// Bytes read between yields.
 const YIELD_BYTES: usize = 2 << 20;
-/// What a frame without a payload counts as.
+/// Nominal cost of each frame toward `YIELD_BYTES`.
 const FRAME_BYTES: usize = 8 << 10;
-/// Executed requests are acknowledged at the latest after so many.
+/// Maximum number of executed requests per acknowledgement.
 const ACK_EVERY: u64 = 16;
-/// After the error state, so much is read and thrown away, so that our last frame reaches a peer that is still sending.
+/// Maximum bytes read and discarded after a failure, so that our last frame reaches a peer that is still sending.
 const DRAIN_BYTES_MAX: usize = 64 << 20;
 const DRAIN_TIME: Duration = Duration::from_secs(2);
 
-/// Why reading ended.
+/// Why the reader stopped.
 enum StopReason {
-    /// The stream ended or broke without a word.
+    /// The stream ended or broke without a `Bye`.
     Disconnected,
-    /// The peer said good-bye.
+    /// The peer sent `Bye`.
     Bye,
-    /// This end has failed meanwhile.
+    /// This end has entered the error state.
     LocalFailure,
-    /// Our operation was refused.
+    /// The peer rejected our operation.
     RejectedByPeer(OperationError),
-    /// The peer's request with this number is refused.
+    /// We reject the peer's request with this sequence number.
     RejectRequest(u64, OperationError),
 }
 
-/// `opener` is that of an encrypted stream.
+/// `opener` is set for an encrypted stream.
 pub(super) async fn run(link: &TcpLink, opener: Option<Opener>) {
     let mut reader = Reader::new(link, opener);
     let end = loop {
@@ -61,7 +61,7 @@ pub(super) async fn run(link: &TcpLink, opener: Option<Opener>) {
             link.fail(ConnectionError::Rejected(error), OperationError::Flushed, Some(last));
         }
     }
-    // Elapsed: the peer keeps the stream open; it is broken instead.
+    // On timeout the peer has kept the stream open, and it is closed abruptly.
     let _ = timeout(DRAIN_TIME.scaled(), reader.drain()).await;
 }
 
@@ -71,7 +71,7 @@ struct Reader<'a> {
     input: Box<[u8]>,
     start: usize,
     end: usize,
-    /// The newest request of the peer that was executed, and the newest that it was told of.
+    /// Sequence of the peer's last executed request; `acknowledged` is the last one reported to it.
     executed: u64,
     acknowledged: u64,
     since_yield: usize,
@@ -83,7 +83,7 @@ impl<'a> Reader<'a> {
         Self { link, opener, input, start: 0, end: 0, executed: 0, acknowledged: 0, since_yield: 0 }
     }
 
-    /// Takes one frame.
+    /// Reads and handles one frame.
     async fn step(&mut self) -> Result<(), StopReason> {
         let head = self.read_header().await?;
         self.maybe_yield(FRAME_BYTES).await;
@@ -103,7 +103,7 @@ impl<'a> Reader<'a> {
                 self.check_sequence(sequence)?;
                 let source = self.link.queue_pair.grants.begin_read(key, address, bytes);
                 let source = source.map_err(|error| StopReason::RejectRequest(sequence, error))?;
-                // The answer acknowledges itself and those before.
+                // The response also acknowledges this request and all earlier ones.
                 (self.executed, self.acknowledged) = (sequence, sequence);
                 self.link.outbox.push(Frame::ReadData { sequence, bytes }, Payload::Frozen(source));
                 self.link.flush();
@@ -172,7 +172,7 @@ impl<'a> Reader<'a> {
         Ok(())
     }
 
-    /// Receives into granted memory, for as long as it is granted.
+    /// Receives a payload into granted memory, and fails if the grant ends meanwhile.
     async fn receive_into_grant(
         &mut self,
         sequence: u64,
@@ -220,7 +220,7 @@ impl<'a> Reader<'a> {
         Ok(())
     }
 
-    /// Room in the receive queue; what was executed is acknowledged before a wait.
+    /// Waits for space in the receive queue, acknowledging executed requests before it blocks.
     async fn wait_for_space(&mut self) -> Result<(), OperationError> {
         if !self.link.queue_pair.receives.has_space() {
             self.acknowledge();
@@ -228,7 +228,7 @@ impl<'a> Reader<'a> {
         self.link.queue_pair.receives.wait_for_space(&self.link.queue_pair.tunables).await
     }
 
-    /// The answer to our oldest outstanding operation, which must be a READ of that length.
+    /// Receives the data for our oldest outstanding operation, which must be a READ of that length.
     async fn read_data(&mut self, sequence: u64, bytes: u32) -> Result<(), StopReason> {
         let violation = || StopReason::RejectedByPeer(OperationError::RemoteOperation);
         let before = sequence.checked_sub(1).ok_or_else(violation)?;
@@ -249,7 +249,7 @@ impl<'a> Reader<'a> {
         let mut front = front.ok_or_else(violation)?;
         if let Operation::Read { into, .. } = &mut front.operation {
             let into = into.get_mut(..bytes as usize).ok_or_else(violation)?;
-            // If the stream ends here, the operation is dropped with this future, and reads as flushed.
+            // If the stream ends here, the operation is dropped and completes as flushed.
             self.read_exact(into).await?;
         }
         front.succeed();
@@ -305,7 +305,7 @@ impl<'a> Reader<'a> {
         bytes
     }
 
-    /// Until there may be more to read, this end fails, or the memory that is being written is revoked.
+    /// Waits until the stream is readable, this end fails, or the grant being written is revoked.
     async fn wait(&mut self, incoming: Option<(u64, &IncomingWrite)>) -> Result<(), StopReason> {
         self.acknowledge();
         let interrupted = self.link.queue_pair.grants.revoked_in_use.notified();
@@ -350,7 +350,7 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// What the peer said, as far as it is there.
+/// Reads without blocking, and decrypts if the stream is encrypted.
 fn try_read(link: &TcpLink, opener: &mut Option<Opener>, into: &mut [u8]) -> io::Result<usize> {
     let Some(opener) = opener else { return link.stream.try_read(into) };
     let read = opener.fetch_keys(into, |records| link.stream.try_read(records));

@@ -1,4 +1,4 @@
-//! Making a connection over a stream: the proof of the cluster key, what both ends want, and whether they encrypt what follows.
+//! Connection setup over TCP: authentication with the cluster key, the setup messages, and encryption negotiation.
 
 use super::{TcpLink, configure_socket};
 use crate::config::PRIVATE_DATA_BYTES_MAX;
@@ -31,14 +31,14 @@ pub(crate) async fn connect(
     Ok(start(local, stream, response.private_data, offer, channel))
 }
 
-/// A peer that has proved the key and waits for an answer.
+/// An authenticated peer that waits to be accepted or rejected.
 pub(crate) struct PendingConnection {
     stream: TcpStream,
     offer: EncryptionOffer,
     encrypts: bool,
 }
 
-/// Lets a peer prove the key and say what it wants. One that speaks plain text where that is refused is told so.
+/// Authenticates a peer and reads its request. Sends a rejection if the peer offers only plaintext and encryption is required.
 pub(crate) async fn handshake(
     local: &LocalEnd,
     mut stream: TcpStream,
@@ -90,7 +90,7 @@ fn start(
     TcpLink::start(local.queue_pair(peer_private_data, protection), stream, channel)
 }
 
-/// Sends the acceptor's answer.
+/// Sends the acceptor's response.
 async fn write_setup(stream: &mut TcpStream, setup: &Setup, key: &ClusterKey) -> Result<(), ConnectError> {
     let bytes = setup.encode(key, Role::Acceptor).ok_or(ConnectError::PrivateDataTooLong)?;
     Ok(stream.write_all(&bytes).await?)

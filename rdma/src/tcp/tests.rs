@@ -1,4 +1,4 @@
-//! A peer that lies on a stream: any bytes after a genuine set-up. The link may fail, and only that.
+//! Tests with a malicious peer that sends arbitrary bytes after a valid setup. The link may fail, but nothing worse may happen.
 #![cfg(test)]
 
 use super::frame::{Frame, HEADER_BYTES};
@@ -37,7 +37,7 @@ impl MaliciousPeer {
         Self { link, connection, stream }
     }
 
-    /// Opens a page full of `byte` to it.
+    /// Grants the peer write access to a page filled with `byte`.
     fn grant_page(&self, pool: &Pool, byte: u8, expires: Duration) -> Grant<Open> {
         let mut page = pool.try_lease(4096).unwrap();
         page.fill(byte);
@@ -99,7 +99,7 @@ proptest! {
                 waiting.extend(posted);
             }
             for part in said {
-                // Broken off when it was believed as little as it deserved.
+                // The write fails if the link has already rejected the peer.
                 let _ = liar.stream.write_all(&part).await;
             }
             drop(liar.stream);
@@ -142,7 +142,7 @@ async fn out_of_sequence_frame_is_rejected() {
     assert_eq!(peer.connection.error(), Some(ConnectionError::Operation(OperationError::RemoteOperation)));
 }
 
-/// Half a WRITE has landed when its grant is sealed: the rest never does, and the sealer does not wait for the peer.
+/// A grant is sealed halfway through a WRITE: the rest is never written, and sealing does not wait for the peer.
 #[tokio::test]
 async fn seal_aborts_slow_write() {
     let pool = Pool::create("test", 1 << 16).unwrap();
@@ -161,7 +161,7 @@ async fn seal_aborts_slow_write() {
     assert_eq!(&sealed[2048..], &[0; 2048]);
 }
 
-/// A grant that expires under a slow WRITE takes no byte more.
+/// A grant that expires during a slow WRITE accepts no more bytes.
 #[tokio::test]
 async fn expiry_aborts_slow_write() {
     let pool = Pool::create("test", 1 << 16).unwrap();
@@ -180,7 +180,7 @@ async fn expiry_aborts_slow_write() {
     assert_eq!((&sealed[..100], &sealed[100..]), (&[7; 100][..], &[0; 3996][..]));
 }
 
-/// A peer that asks and never reads: what it makes us queue is bounded, and closing does not wait for it for ever.
+/// A peer that sends requests but never reads cannot grow our queue without bound, or block the close forever.
 #[tokio::test]
 async fn a_peer_that_does_not_read_is_dropped() {
     let pool = Pool::create("test", 1 << 20).unwrap();

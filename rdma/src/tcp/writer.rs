@@ -1,7 +1,6 @@
-//! Frames on their way out. Whoever queues a frame writes it too, as long as the socket takes it; only what it does not
-//! take is left to the writer's task, so that the common case costs no switch between tasks.
+//! Outgoing frames. The task that queues a frame also writes it if the socket accepts it. Only the remainder is left to the writer task, so the common case needs no task switch.
 //!
-//! Invariant: frames leave in the order of `push`, whole, or the stream ends.
+//! Invariant: frames are sent whole and in `push` order, or the stream ends.
 
 use super::TcpLink;
 use super::frame::{Frame, HEADER_BYTES};
@@ -17,13 +16,13 @@ use tokio::net::TcpStream;
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
-/// Frames that may wait. Our own requests are bounded by the send queue; this bounds what a peer makes us answer.
+/// Maximum number of queued frames. The send queue bounds our own requests; this bounds our responses to the peer.
 const FRAMES_MAX: usize = 1024;
-/// Slices of one `writev(2)`.
+/// Maximum number of slices per `writev(2)`.
 const SLICES_MAX: usize = 64;
-/// So much is encrypted at once, before it is written.
+/// Bytes encrypted per write.
 const SEALED_BYTES: usize = 128 << 10;
-/// The last frame gets so long to leave.
+/// Timeout for sending the last frame.
 const LINGER: Duration = Duration::from_secs(2);
 
 pub(super) struct Outbox {
@@ -34,18 +33,18 @@ pub(super) struct Outbox {
 #[derive(Default)]
 struct State {
     frames: VecDeque<Outgoing>,
-    /// Bytes of the first frame that have left, or are encrypted and about to.
+    /// Bytes of the first frame that are sent, or encrypted and waiting to be sent.
     written: usize,
-    /// Of an encrypted stream.
+    /// Set for an encrypted stream.
     sealed: Option<EncryptedOutput>,
-    /// The socket is full: the task goes on when it is not.
+    /// The socket is full; the writer task resumes when it is writable.
     blocked: bool,
-    /// The last frame is queued, or nothing can be written any more.
+    /// The last frame is queued, or the stream is broken.
     finished: bool,
     overflowed: bool,
 }
 
-/// Records on their way out.
+/// Encrypted records waiting to be sent.
 struct EncryptedOutput {
     sealer: Sealer,
     records: Vec<u8>,
@@ -58,7 +57,7 @@ struct Outgoing {
     payload: Payload,
 }
 
-/// What follows a head; shares the memory that it sends.
+/// A frame's payload, which shares the sender's memory.
 pub(super) enum Payload {
     None,
     Frozen(Frozen),
@@ -76,7 +75,7 @@ impl Payload {
 }
 
 impl Outbox {
-    /// `sealer` is that of an encrypted stream.
+    /// `sealer` is set for an encrypted stream.
     pub(super) fn new(sealer: Option<Sealer>) -> Self {
         let sealed = sealer.map(|sealer| EncryptedOutput { sealer, records: Vec::new(), sent: 0 });
         Self { state: Mutex::new(State { sealed, ..State::default() }), work: Notify::new() }
@@ -91,7 +90,7 @@ impl Outbox {
             state.overflowed = true;
             return;
         }
-        // An acknowledgement covers those before it.
+        // Acknowledgements are cumulative, so replace an unsent one.
         let unsent = state.frames.len() > 1 || state.written == 0;
         if let Frame::Ack { .. } = frame
             && unsent
@@ -104,7 +103,7 @@ impl Outbox {
         state.frames.push_back(Outgoing { header: frame.encode(), frame, payload });
     }
 
-    /// Drops what was not begun and queues the last frame.
+    /// Drops all frames that have not started sending, and queues the last frame.
     pub(super) fn finish(&self, last: Frame) {
         let mut state = self.state.lock();
         if state.finished {
@@ -116,13 +115,12 @@ impl Outbox {
         state.finished = true;
     }
 
-    /// Waits for a write in progress on another thread, so that what it has sent is let go of. The peer can answer before
-    /// `writev(2)` has returned here.
+    /// Waits until a write on another thread has released the buffers that it sent. The peer can respond before `writev(2)` returns here.
     pub(super) fn wait_for_write(&self) {
         drop(self.state.lock());
     }
 
-    /// Whether a peer has made us queue more than we may.
+    /// Returns whether the peer's requests have exceeded `FRAMES_MAX`.
     pub(super) fn overflowed(&self) -> bool {
         self.state.lock().overflowed
     }
@@ -135,7 +133,7 @@ impl Outbox {
         self.work.notify_one();
     }
 
-    /// Writes what the socket takes now. A broken stream is the reader's to report.
+    /// Writes as much as the socket accepts now. The reader reports a broken stream.
     pub(super) fn flush(&self, stream: &TcpStream) {
         let mut state = self.state.lock();
         if !state.blocked && state.write(stream) == Progress::Blocked {
@@ -146,7 +144,7 @@ impl Outbox {
 }
 
 impl Outbox {
-    /// For the task: writes on, and hands writing back to those who queue when all is out.
+    /// Continues writing from the writer task. Returns true once the queue is empty and callers may write directly again.
     fn resume(&self, stream: &TcpStream) -> bool {
         let mut state = self.state.lock();
         state.blocked = state.write(stream) == Progress::Blocked;
@@ -188,7 +186,7 @@ impl State {
         Progress::Done
     }
 
-    /// The same of an encrypted stream.
+    /// Like `write`, for an encrypted stream.
     fn write_sealed(&mut self, stream: &TcpStream) -> Progress {
         while let Some(EncryptedOutput { sealer, records, sent }) = &mut self.sealed {
             if *sent < records.len() {
@@ -216,7 +214,7 @@ impl State {
         Progress::Done
     }
 
-    /// Nothing can be written any more.
+    /// Discards all output once the stream can no longer be written.
     fn abort(&mut self) {
         self.frames.clear();
         if let Some(sealed) = &mut self.sealed {
@@ -238,10 +236,10 @@ impl State {
     }
 }
 
-/// Goes on when the socket was full; ends the stream when the connection has failed and the last frame is out.
+/// The writer task: resumes writes after the socket was full, and shuts the stream down after the last frame.
 pub(super) async fn run(link: &TcpLink) {
     let outbox = &link.outbox;
-    // The connection's error state is entered a moment before its last frame is queued: only that counts here.
+    // Wait for the last frame to be queued, not for the error state, which is entered slightly earlier.
     while !outbox.is_finished() {
         outbox.work.notified().await;
         while !outbox.is_finished() && !outbox.resume(&link.stream) {
@@ -251,10 +249,10 @@ pub(super) async fn run(link: &TcpLink) {
             }
         }
     }
-    // Elapsed: the peer does not read; the stream breaks instead of ending.
+    // On timeout the peer is not reading, and the stream is cut off.
     let _ = timeout(LINGER.scaled(), drain(link)).await;
     outbox.state.lock().abort();
-    // Fails only when the stream is broken already.
+    // Fails only if the stream is already broken.
     let _ = rustix::net::shutdown(&link.stream, rustix::net::Shutdown::Write);
 }
 

@@ -1,4 +1,4 @@
-//! The work request that opens a memory window: what it names must live until the device has executed or flushed it.
+//! The work request that binds a memory window. The objects it refers to must live until the device has executed or flushed it.
 
 use super::ffi::{MemoryWindow, Region};
 use crate::engine::grants::Right;
@@ -8,22 +8,22 @@ use std::ptr::null_mut;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// A window that is being opened, or is open.
+/// A memory window that is bound, or being bound.
 pub(super) struct WindowBinding {
     pub(super) key: u32,
     pub(super) address: u64,
     pub(super) bytes: u32,
     access: Right,
-    /// Until it is closed.
+    /// `None` once the window is deallocated or taken for reuse.
     window: Mutex<Option<MemoryWindow>>,
     region: RegionPointer,
-    /// Executed, or flushed with its queue pair.
+    /// Set once the bind was executed, or flushed with its queue pair.
     completed: AtomicBool,
 }
 
 struct RegionPointer(*mut ibv_mr);
 
-// SAFETY: only handed to the library, which may be called from every thread.
+// SAFETY: the pointer is only passed to libibverbs, which is thread-safe.
 unsafe impl Send for RegionPointer {}
 // SAFETY: as above.
 unsafe impl Sync for RegionPointer {}
@@ -46,12 +46,12 @@ impl WindowBinding {
         })
     }
 
-    /// Gives the window back to the device, which waits until no access is in progress.
+    /// Deallocates the window. The device waits for accesses in progress.
     pub(super) fn deallocate(&self) {
         drop(self.window.lock().take());
     }
 
-    /// The window, to be bound again: the device has invalidated its key.
+    /// Takes the window for reuse, after the device has invalidated its key.
     pub(super) fn take_free(&self) -> Option<MemoryWindow> {
         let window = self.window.lock().take()?;
         window.set_key(self.key);
@@ -82,8 +82,7 @@ impl WindowBinding {
     }
 }
 
-/// The last eight bits of a window's key are the user's to choose, and must differ from those that it has: counted on (as `ibv_inc_rkey` does),
-/// an old key names the window again after 255 others.
+/// Increments the key's low eight bits, as `ibv_inc_rkey` does. The user chooses them, and they must change with each bind; an old key becomes valid again after 255 others.
 fn next_key(key: u32) -> u32 {
     (key & !0xff) | (key.wrapping_add(1) & 0xff)
 }

@@ -1,10 +1,8 @@
-//! Connection management: an id with an event channel of its own, so that each connection waits for its own events and
-//! nobody routes them.
+//! RDMA connection management (CM). Each id has its own event channel, so that a connection waits for its own events without a dispatcher.
 //!
-//! An event is copied and acknowledged at once; nothing that the library owns outlives a call, so that no pointer crosses an
-//! `.await`.
+//! Events are copied and acknowledged immediately. No library-owned data outlives a call, so no pointer is held across an `.await`.
 //!
-//! Invariant: an id has no queue pair when it is destroyed (`link` sees to the order), and is destroyed before its channel.
+//! Invariant: an id is destroyed after its queue pair (`link` ensures this), and before its channel.
 
 use super::context::{Context, claim};
 use super::ffi::set_non_blocking;
@@ -27,31 +25,31 @@ use std::time::Duration;
 use tenfour_types::Scaled;
 use tokio::io::unix::AsyncFd;
 
-/// Local ACK timeout on an ordinary machine: 4.096 µs × 2^16, 0.27 s a try.
+/// Default local ACK timeout: 4.096 µs × 2^16, or 0.27 s per attempt.
 const ACK_TIMEOUT: u8 = 16;
-/// On a slow one at most 2^20: 4.3 s a try.
+/// Upper bound on slow machines: 2^20, or 4.3 s per attempt.
 const ACK_TIMEOUT_MAX: u8 = 20;
-/// Tries after the first. Never 7, which Soft-RoCE takes for infinity.
+/// Transport retry count. Never 7, which Soft-RoCE treats as infinite.
 pub(super) const RETRIES: u8 = 6;
-/// Receiver-not-ready tries. Credits keep a receiver ready; a receive that is posted a moment late is waited for.
+/// Receiver-not-ready retry count. Credits keep the receiver ready; retries cover a receive that is posted slightly late.
 pub(super) const RNR_RETRIES: u8 = 6;
 /// `RDMA_OPTION_ID`, its `TOS` and its `ACK_TIMEOUT`.
 const OPTION_LEVEL_ID: c_int = 0;
 const OPTION_TOS: c_int = 0;
 const OPTION_ACK_TIMEOUT: c_int = 3;
-/// Address and route resolution, each.
+/// Timeout for address resolution, and again for route resolution.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(10);
 
 struct Channel(NonNull<rdma_event_channel>);
 
-// SAFETY: librdmacm may be called from every thread.
+// SAFETY: librdmacm is thread-safe.
 unsafe impl Send for Channel {}
 // SAFETY: as above.
 unsafe impl Sync for Channel {}
 
 impl Channel {
     fn create() -> io::Result<AsyncFd<Self>> {
-        // SAFETY: a plain call.
+        // SAFETY: the call has no preconditions.
         let channel = unsafe { rdma_create_event_channel() };
         let channel = Self(NonNull::new(channel).ok_or_else(io::Error::last_os_error)?);
         set_non_blocking(channel.as_fd())?;
@@ -80,30 +78,30 @@ impl Drop for Channel {
     }
 }
 
-/// What connection management tells.
+/// A CM event.
 #[derive(Debug)]
 pub(super) enum Event {
     AddressResolved,
     RouteResolved,
-    /// A peer wants a connection; its id lives on the listener's channel until it is moved.
+    /// A connection request. Its id stays on the listener's channel until it is migrated.
     Request(CmId, Option<Greeting>),
-    /// The other end's greeting, where this end connected.
+    /// The connection is established. The initiator receives the peer's greeting.
     Established(Option<Greeting>),
-    /// No connection: what the peer, or the way to it, said.
+    /// The peer rejected the connection, or was unreachable.
     Rejected(io::Error),
     Disconnected,
-    /// The device is being taken away.
+    /// The device is being removed.
     DeviceRemoved,
     Other,
 }
 
-/// One end of a connection, or a listener. Not yet on a channel of its own if it came with a request.
+/// One end of a connection, or a listener. An id from a request does not have its own channel yet.
 #[derive(Debug)]
 pub(super) struct CmId(NonNull<rdma_cm_id>);
 
-// SAFETY: librdmacm may be called from every thread.
+// SAFETY: librdmacm is thread-safe.
 unsafe impl Send for CmId {}
-// SAFETY: as above; fields that change are written by the library before the event that tells of them.
+// SAFETY: as above; the library writes mutable fields before the event that announces them.
 unsafe impl Sync for CmId {}
 
 impl CmId {
@@ -111,15 +109,15 @@ impl CmId {
         self.0.as_ptr()
     }
 
-    /// The device that the address belongs to, once it is known.
+    /// Returns the id's device, once its address is resolved.
     pub(super) fn context(&self) -> Option<Context> {
         // SAFETY: a live id.
         NonNull::new(unsafe { (*self.as_ptr()).verbs }).map(Context)
     }
 
-    /// Says no; the peer is told.
+    /// Rejects the connection request.
     pub(super) fn reject(self) {
-        // SAFETY: a live id with a request that was not answered.
+        // SAFETY: a live id with a pending request.
         if let Err(error) = check(unsafe { rdma_reject(self.as_ptr(), std::ptr::null(), 0) }) {
             tracing::debug!(%error, "failed to reject a connection");
         }
@@ -128,27 +126,27 @@ impl CmId {
 
 impl Drop for CmId {
     fn drop(&mut self) {
-        // SAFETY: ours, without a queue pair, and all of its events were acknowledged when they were taken.
+        // SAFETY: we own the id, it has no queue pair, and all its events were acknowledged on receipt.
         if let Err(error) = check(unsafe { rdma_destroy_id(self.as_ptr()) }) {
             tracing::error!(%error, "failed to destroy an RDMA CM id");
         }
     }
 }
 
-/// An id on a channel of its own.
+/// An id with its own event channel.
 pub(super) struct Cm {
     pub(super) id: CmId,
-    /// After `id`, which is destroyed first.
+    /// Declared after `id`, which must be destroyed first.
     channel: AsyncFd<Channel>,
 }
 
 impl Cm {
-    /// Needs a runtime, as everything that waits.
+    /// Must be called within a tokio runtime.
     pub(super) fn create() -> io::Result<Self> {
         claim()?;
         let channel = Channel::create()?;
         let mut id = null_mut();
-        // SAFETY: a live channel and a place for the id.
+        // SAFETY: a live channel, and a valid output pointer.
         check(unsafe {
             rdma_create_id(
                 channel.get_ref().0.as_ptr(),
@@ -161,15 +159,15 @@ impl Cm {
         Ok(Self { id, channel })
     }
 
-    /// The kernel disconnects what was made with it when it is closed everywhere.
+    /// Returns the channel's descriptor. The kernel disconnects once all copies of it are closed.
     pub(super) fn liveness_fd(&self) -> BorrowedFd<'_> {
         self.channel.as_fd()
     }
 
-    /// Moves a requesting id to a channel of its own.
+    /// Migrates the id of a connection request to its own channel.
     pub(super) fn from_request(id: CmId) -> io::Result<Self> {
         let channel = Channel::create()?;
-        // SAFETY: both live; the request's event was acknowledged, so that this does not wait.
+        // SAFETY: both are live. The request's event was acknowledged, so this does not block.
         check(unsafe { rdma_migrate_id(id.as_ptr(), channel.get_ref().0.as_ptr()) })?;
         Ok(Self { id, channel })
     }
@@ -190,8 +188,7 @@ impl Cm {
         u16::from_be(unsafe { rdma_get_src_port(self.id.as_ptr()) })
     }
 
-    /// Finds the device and the way to a peer, for packets of this traffic class. The peer's are of the same: it takes the way from the request
-    /// (Linux, `cma_resolve_iboe_route` and `cma_ib_new_conn_id`). On InfiniBand the subnet manager makes a service level of it.
+    /// Resolves the device and route to a peer, for the given traffic class. The peer uses the same class, since it takes its route from the request (see `cma_resolve_iboe_route` and `cma_ib_new_conn_id` in Linux). On InfiniBand, the subnet manager maps the class to a service level.
     pub(super) async fn resolve(&self, to: SocketAddr, traffic_class: u8) -> io::Result<()> {
         self.set_option(OPTION_TOS, traffic_class, "traffic class");
         {
@@ -238,7 +235,7 @@ impl Cm {
         }
     }
 
-    /// Asks for the connection of the id's queue pair; `reads` outstanding READs each way. `Established` or `Rejected` answers.
+    /// Connects the id's queue pair, allowing `reads` outstanding READs in each direction. The result is an `Established` or `Rejected` event.
     pub(super) fn connect(&self, greeting: Greeting, reads: u8) -> io::Result<()> {
         let greeting = greeting.encode();
         let mut parameters = parameters(&greeting, reads);
@@ -246,7 +243,7 @@ impl Cm {
         check(unsafe { rdma_connect(self.id.as_ptr(), &raw mut parameters) })
     }
 
-    /// Takes the connection of the id's queue pair. `Established` follows.
+    /// Accepts the connection on the id's queue pair. An `Established` event follows.
     pub(super) fn accept(&self, greeting: Greeting, reads: u8) -> io::Result<()> {
         let greeting = greeting.encode();
         let mut parameters = parameters(&greeting, reads);
@@ -254,7 +251,7 @@ impl Cm {
         check(unsafe { rdma_accept(self.id.as_ptr(), &raw mut parameters) })
     }
 
-    /// Moves the queue pair to its error state, and tells the peer.
+    /// Moves the queue pair to the error state, and notifies the peer.
     pub(super) fn disconnect(&self) {
         // SAFETY: a live id with a queue pair.
         if let Err(error) = check(unsafe { rdma_disconnect(self.id.as_ptr()) }) {
@@ -262,7 +259,6 @@ impl Cm {
         }
     }
 
-    /// The next event.
     pub(super) async fn next_event(&self) -> io::Result<Event> {
         loop {
             let mut ready = self.channel.readable().await?;
@@ -274,12 +270,11 @@ impl Cm {
     }
 }
 
-/// The device and the port of it that a local address leads to. On InfiniBand an address is none of the port's GIDs: connection management knows it
-/// by the network interface (IPoIB) that has it (rdma-core, `rdma_bind_addr(3)`).
+/// Returns the device and port of a local address. On InfiniBand, IP addresses are not among the port's GIDs, so CM finds the port through its IPoIB interface (see `rdma_bind_addr(3)`).
 pub(super) fn port_of(address: IpAddr) -> io::Result<(Context, u8)> {
     claim()?;
     let mut id = null_mut();
-    // SAFETY: a place for the id. Without a channel the library waits itself, and nothing here has to be waited for.
+    // SAFETY: a valid output pointer. Without a channel the id is synchronous, and none of these calls has to wait.
     check(unsafe { rdma_create_id(null_mut(), &raw mut id, null_mut(), rdma_port_space::RDMA_PS_TCP) })?;
     let id = CmId(NonNull::new(id).ok_or(io::ErrorKind::OutOfMemory)?);
     let mut at = socket_address(SocketAddr::new(address, 0));
@@ -290,7 +285,7 @@ pub(super) fn port_of(address: IpAddr) -> io::Result<(Context, u8)> {
     Ok((context, unsafe { (*id.as_ptr()).port_num }))
 }
 
-/// The local ACK timeout on this machine, as verbs write it: times are powers of two.
+/// Returns the local ACK timeout exponent, scaled for this machine's speed.
 pub(super) fn ack_timeout() -> u8 {
     let slowness = Duration::from_secs(1).scaled().as_secs().max(1).ilog2() as u8;
     ACK_TIMEOUT.saturating_add(slowness).min(ACK_TIMEOUT_MAX)
@@ -308,9 +303,9 @@ fn take_event(channel: &Channel) -> io::Result<Event> {
 }
 
 /// # Safety
-/// The event has just come from the library.
+/// The event must have come from the library, and not be acknowledged yet.
 unsafe fn copy_event(event: &rdma_cm_event) -> Event {
-    // SAFETY: for the events of this port space, `conn` is the member that is set, its private data as long as it says.
+    // SAFETY: in this port space, `conn` is the active union member, and its private data has the stated length.
     let greeting = || unsafe {
         let conn = &event.param.conn;
         let length = usize::from(conn.private_data_len).min(GREETING_BYTES);

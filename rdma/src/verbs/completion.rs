@@ -1,10 +1,8 @@
-//! Completion queues, one channel for each core: a task waits on it, and hands what comes to the connections, near the card
-//! ([`super::threads`]).
+//! Completion queues, with one channel per core. A task near the device ([`super::threads`]) waits on each channel, and dispatches completions to their connections.
 //!
-//! Whoever waits for a completion may also look for it without the task (`poll_all`): a lock keeps the order. With a spin time the
-//! task goes on looking for so long after the last completion before it sleeps.
+//! A caller that waits for a completion may also poll directly (`poll_all`); a lock preserves the order. If a spin time is set, the task keeps polling for that long after the last completion before it sleeps.
 //!
-//! Invariant: completions of one queue are handled one after another, in its order.
+//! Invariant: each queue's completions are handled sequentially, in queue order.
 
 use super::context::{Context, OpenDevice};
 use super::ffi::{CompletionChannel, CompletionQueue};
@@ -21,18 +19,18 @@ use std::time::{Duration, Instant};
 use tokio::io::unix::AsyncFd;
 use tokio::task::JoinHandle;
 
-/// Entries of one queue; another is made when connections have taken them all.
+/// Entries per completion queue. Another queue is created once connections have reserved them all.
 const ENTRIES: u32 = 8192;
-/// Completions taken at a time.
+/// Completions per poll.
 const BATCH: usize = 32;
 
-/// One end of a connection, as its device's completions find it.
+/// The receiver of a connection's completions.
 pub(super) trait HandleCompletion: Send + Sync {
-    /// A work request of this connection has completed.
+    /// Handles a completed work request of this connection.
     fn complete(&self, completion: &ibv_wc);
 }
 
-/// Connections of a device by the number in their work requests' ids.
+/// A device's connections, by the number in their work request ids.
 #[derive(Default)]
 pub(super) struct LinkTable {
     by_number: RwLock<HashMap<u32, Weak<dyn HandleCompletion>>>,
@@ -40,7 +38,7 @@ pub(super) struct LinkTable {
 }
 
 impl LinkTable {
-    /// A number that no other connection has.
+    /// Returns a unique connection number.
     pub(super) fn allocate_number(&self) -> u32 {
         self.next.fetch_add(1, Ordering::Relaxed)
     }
@@ -58,7 +56,7 @@ impl LinkTable {
     }
 }
 
-/// The queues of one core.
+/// The completion queues of one core, and the task that polls them.
 pub(super) struct Poller {
     context: Context,
     /// The NUMA node of the device.
@@ -72,17 +70,17 @@ pub(super) struct Poller {
     channel: Arc<CompletionChannel>,
 }
 
-/// One completion queue, and how much of it connections have reserved.
+/// A completion queue shared by connections, which reserve its entries.
 pub(super) struct SharedQueue {
     pub(super) queue: CompletionQueue,
-    /// Held while completions are taken and handled.
+    /// Held while completions are polled and handled.
     order: Mutex<()>,
     reserved: Mutex<u32>,
     entries: u32,
     links: Arc<LinkTable>,
 }
 
-/// Room for all that one connection can have outstanding.
+/// Queue entries reserved for all of one connection's outstanding work requests.
 pub(super) struct CqReservation {
     pub(super) queue: Arc<SharedQueue>,
     entries: u32,
@@ -110,12 +108,12 @@ impl Poller {
         Ok(Arc::new(Self { context, node, vector, entries, links, spin, queues, task, channel }))
     }
 
-    /// How much connections have reserved.
+    /// Returns the total number of reserved entries.
     pub(super) fn reserved(&self) -> u32 {
         self.queues.lock().iter().map(|queue| *queue.reserved.lock()).sum()
     }
 
-    /// Room in one of the queues, or in a new one.
+    /// Reserves entries in an existing queue, or in a new one.
     pub(super) fn reserve(self: &Arc<Self>, entries: u32) -> io::Result<CqReservation> {
         self.ensure_task()?;
         let mut queues = self.queues.lock();
@@ -135,13 +133,13 @@ impl Poller {
         Ok(CqReservation { queue, entries })
     }
 
-    /// Starts the task, again if the runtime that ran it has ended.
+    /// Starts the polling task, or restarts it if its runtime has shut down.
     fn ensure_task(self: &Arc<Self>) -> io::Result<()> {
         let mut task = self.task.lock();
         if task.as_ref().is_none_or(JoinHandle::is_finished) {
             let runtime = runtime_near(self.node)?;
             let _entered = runtime.enter();
-            // SAFETY: the descriptor is open for as long as the channel, which the result owns a share of.
+            // SAFETY: the descriptor is open as long as the channel, which the result keeps alive.
             let channel = unsafe { AsyncFd::register(ReadableChannel(self.channel.clone()))? };
             *task = Some(runtime.spawn(run(Arc::downgrade(self), channel)));
         }
@@ -153,7 +151,7 @@ impl Poller {
         if let Err(error) = queue.queue.arm() {
             tracing::error!(%error, "failed to arm a completion queue");
         }
-        // What came before it was armed does not ring: the queue is emptied after.
+        // Drain after arming, since earlier completions raise no event.
         let mut last = Instant::now();
         loop {
             match queue.poll_once() {
@@ -174,7 +172,7 @@ impl Drop for Poller {
     }
 }
 
-/// A channel as something that tokio can wait on.
+/// Adapts a completion channel to `AsyncFd`.
 pub(super) struct ReadableChannel(pub(super) Arc<CompletionChannel>);
 
 impl AsRawFd for ReadableChannel {
@@ -201,7 +199,7 @@ async fn run(poller: Weak<Poller>, channel: AsyncFd<ReadableChannel>) {
 }
 
 impl SharedQueue {
-    /// Takes and handles completions that are there, up to a batch; how many.
+    /// Handles up to one batch of completions, and returns their number.
     pub(super) fn poll_once(&self) -> usize {
         let _order = self.order.lock();
         // SAFETY: plain structures of numbers, for the library to fill in.
@@ -215,7 +213,7 @@ impl SharedQueue {
         count
     }
 
-    /// All that are there.
+    /// Handles all available completions.
     pub(super) fn poll_all(&self) {
         while self.poll_once() == BATCH {}
     }

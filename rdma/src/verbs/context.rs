@@ -1,7 +1,6 @@
-//! Opened devices. Connection management opens each once, for all of the process, and closes one that was taken away when nobody
-//! needs it any more.
+//! Open RDMA devices. librdmacm opens each once per process, and closes a removed device when it is no longer used.
 //!
-//! Invariant: a device stays open as long as anything that was made of it.
+//! Invariant: a device stays open as long as any object created from it.
 
 use super::return_code::check;
 use rdma_sys::{
@@ -15,25 +14,24 @@ use std::ptr::NonNull;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-/// The process that uses connection management, whose list of opened devices a fork copies: what a child does with them, it does to those of
-/// its parent.
+/// The process that uses connection management. A fork copies the list of open devices, so a child's calls would affect its parent's devices.
 static OWNER_PID: AtomicU32 = AtomicU32::new(0);
 const FORKED_MESSAGE: &str =
     "the RDMA devices were opened before a fork: start processes with spawn or forkserver";
 
-/// Makes this process the user; fails in a child of the one that is.
+/// Claims connection management for this process. Fails in a forked child of the owner.
 pub(super) fn claim() -> io::Result<()> {
     let _ = OWNER_PID.compare_exchange(0, std::process::id(), Ordering::Relaxed, Ordering::Relaxed);
     check_not_forked().map_err(io::Error::other)
 }
 
-/// Whether this process is, or may become, the user; else the reason, in one line.
+/// Fails with a one-line reason if another process owns connection management.
 pub(super) fn check_not_forked() -> Result<(), &'static str> {
     let owner = OWNER_PID.load(Ordering::Relaxed);
     if owner == 0 || owner == std::process::id() { Ok(()) } else { Err(FORKED_MESSAGE) }
 }
 
-/// An opened device. Whoever has it sees to it that the device stays open.
+/// An open device. The holder must ensure that it stays open.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Context(pub(super) NonNull<ibv_context>);
 
@@ -58,14 +56,14 @@ impl Context {
         Ok(attributes)
     }
 
-    /// Interrupt vectors that completion queues can be spread over.
+    /// Returns the number of interrupt vectors for completion queues.
     pub(super) fn vectors(self) -> u32 {
         // SAFETY: an open context.
         unsafe { (*self.0.as_ptr()).num_comp_vectors.max(1) as u32 }
     }
 }
 
-/// A device that stays open as long as a clone of this lives.
+/// Keeps a device open while any clone exists.
 #[derive(Clone)]
 pub(super) struct OpenDevice {
     context: Context,
@@ -73,14 +71,14 @@ pub(super) struct OpenDevice {
 }
 
 impl OpenDevice {
-    /// All devices that connection management can use.
+    /// Returns all devices that connection management can use.
     pub(super) fn all() -> io::Result<Vec<Self>> {
         claim()?;
         let mut count = 0;
-        // SAFETY: a plain call.
+        // SAFETY: the call only needs a valid output pointer.
         let list = unsafe { rdma_get_devices(&raw mut count) };
         let list = Arc::new(DeviceList(NonNull::new(list).ok_or_else(io::Error::last_os_error)?));
-        // SAFETY: the list has so many entries.
+        // SAFETY: the list has `count` entries.
         let listed = (0..count as usize).map(|i| unsafe { *list.0.as_ptr().add(i) });
         Ok(listed
             .filter_map(NonNull::new)
@@ -97,17 +95,17 @@ impl Deref for OpenDevice {
     }
 }
 
-/// The library's list: what is on it stays open.
+/// librdmacm's device list, which keeps its devices open.
 struct DeviceList(NonNull<*mut ibv_context>);
 
-// SAFETY: it is only read, and given back once, which every thread may do.
+// SAFETY: the list is only read, and freed once, which any thread may do.
 unsafe impl Send for DeviceList {}
 // SAFETY: as above.
 unsafe impl Sync for DeviceList {}
 
 impl Drop for DeviceList {
     fn drop(&mut self) {
-        // SAFETY: a list of the library's, given back once.
+        // SAFETY: the list came from the library, and is freed only here.
         unsafe { rdma_free_devices(self.0.as_ptr()) }
     }
 }

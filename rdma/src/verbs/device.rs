@@ -1,10 +1,8 @@
-//! The devices that a domain has come to use: a protection domain of its own on each, its pool registered there once, and the
-//! memory that messages travel in.
+//! The devices that a domain uses. On each, it has its own protection domain, one registration of its pool, and memory for messages.
 //!
-//! Devices are found by the address that is listened at or connected to; a machine with one device registers the pool when
-//! the domain is opened, any other when a device is first used. Each device gives its own keys.
+//! Devices are found by listen or connect address. With a single device, the pool is registered when the domain is opened; otherwise on each device's first use. Keys are specific to a device.
 //!
-//! Invariant: the pool's registration on its own lets no peer in; only grants do (`link::window`).
+//! Invariant: the pool's registration alone gives peers no access; only grants do (`link::window`).
 
 use super::completion::{CqReservation, LinkTable, Poller};
 use super::context::{Context, OpenDevice, check_not_forked};
@@ -20,17 +18,17 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Slots of one connection: its receives, then its staged sends.
+/// Message slots per connection: first the receives, then the staged sends.
 pub(super) const RECEIVE_SLOTS: usize = 72;
 pub(super) const SEND_SLOTS: usize = 24;
 const CONNECTION_BYTES: usize = ((RECEIVE_SLOTS + SEND_SLOTS) * SLOT_BYTES).next_multiple_of(PAGE_BYTES);
-/// Message memory is registered for so many connections at a time.
+/// Number of connections per registration of message memory.
 const CONNECTIONS_PER_CHUNK: usize = 8;
-/// Outstanding READs of one connection, each way, at most.
+/// Maximum number of outstanding READs per connection and direction.
 const READS_MAX: i32 = 16;
 pub(super) const SYSFS: &str = "/sys/class/infiniband";
 
-/// Whether this machine has a device at all, and this process may use it; else the reason, in one line.
+/// Checks that this machine has an RDMA device that this process may use. The error has a one-line reason.
 pub(crate) fn available() -> Result<(), Unavailable> {
     check_not_forked().map_err(Unavailable::new)?;
     match device_names() {
@@ -40,19 +38,18 @@ pub(crate) fn available() -> Result<(), Unavailable> {
     }
 }
 
-/// How a grant is made so narrow that a peer can touch exactly its range, over one connection.
+/// How a grant restricts a peer to exactly its range, on one connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum GrantMethod {
-    /// A window onto the pool's registration: the device holds peers to the window's bounds.
+    /// A window on the pool's registration. The device enforces the window's bounds.
     Window,
-    /// A window onto a registration of exactly the range. Soft-RoCE looks at a window's key, right and queue pair, but
-    /// then at the bounds of the registration beneath it.
+    /// A window on a registration of exactly the range. Soft-RoCE checks a window's key, rights and queue pair, but only the bounds of the underlying registration.
     WindowOnRegion,
-    /// A registration of exactly the range, open to every queue pair of the domain: devices without windows.
+    /// A registration of exactly the range, accessible to all the domain's queue pairs. For devices without windows.
     Region,
 }
 
-/// What a domain knows of devices.
+/// The devices that a domain has opened.
 pub(crate) struct Devices {
     pool: Pool,
     spin: Duration,
@@ -60,7 +57,7 @@ pub(crate) struct Devices {
 }
 
 impl Devices {
-    /// Registers the pool at once when there is exactly one device.
+    /// Registers the pool immediately if there is exactly one device.
     pub(crate) fn open(pool: &Pool, spin: Duration) -> io::Result<Arc<Self>> {
         let this = Arc::new(Self { pool: pool.clone(), spin, opened: Mutex::default() });
         if let [only] = &OpenDevice::all()?[..] {
@@ -69,7 +66,7 @@ impl Devices {
         Ok(this)
     }
 
-    /// The device of a connection's id.
+    /// Returns the device for a connection's context, opening it on first use.
     pub(super) fn device(&self, context: Context) -> io::Result<Arc<Device>> {
         let mut opened = self.opened.lock();
         if let Some(device) = opened.iter().find(|device| *device.context == context) {
@@ -82,21 +79,20 @@ impl Devices {
         Ok(device)
     }
 
-    /// The device was taken away. It ends with its last connection.
+    /// Forgets a removed device. It is closed with its last connection.
     pub(super) fn remove(&self, context: Context) {
         self.opened.lock().retain(|device| *device.context != context);
     }
 }
 
-/// The NUMA node that a device is plugged into, where there are several.
+/// Returns a device's NUMA node, on hosts with several.
 pub(super) fn numa_node(device: &str) -> Option<usize> {
     let node = std::fs::read_to_string(Path::new(SYSFS).join(device).join("device/numa_node")).ok()?;
-    // -1: there is only one.
+    // The file has -1 on hosts with a single node.
     node.trim().parse().ok()
 }
 
-/// The pool's registration, if windows can be bound to it. That is tried, because a capability alone says little: the kernel's driver for
-/// Broadcom's devices has it (`bnxt_re_query_device`), and their library no function for it (rdma-core, `providers/bnxt_re/main.c`).
+/// Returns the pool's registration if windows can be bound to it. This is probed because the capability flag is unreliable: Broadcom's kernel driver reports it (`bnxt_re_query_device`), but its library does not implement it (rdma-core, `providers/bnxt_re/main.c`).
 fn probe_memory_windows(
     domain: &Arc<ProtectionDomain>,
     register: impl Fn(Access) -> io::Result<Region>,
@@ -108,27 +104,27 @@ fn probe_memory_windows(
     tried.inspect_err(log_unsupported).ok()
 }
 
-/// Tests let a device of software do what cards do.
+/// Lets tests use the hardware code path on a software device.
 #[cfg(test)]
 pub(super) static EMULATE_HARDWARE: std::sync::atomic::AtomicBool = std::sync::atomic::AtomicBool::new(false);
 
-/// One device as one domain uses it. Fields that hold what was made of others come first.
+/// One domain's resources on one device. Dependent fields are declared first, so that they are dropped first.
 pub(super) struct Device {
     context: OpenDevice,
-    /// Each was made when all others had connections.
+    /// A poller is added only when all existing ones have connections.
     pollers: Mutex<Vec<Arc<Poller>>>,
     pollers_max: usize,
     completions_max: u32,
     spin: Duration,
-    /// Where there are several.
+    /// Set on hosts with several NUMA nodes.
     numa_node: Option<usize>,
     pub(super) region: Region,
     messages: Mutex<MessagePool>,
     pub(super) domain: Arc<ProtectionDomain>,
     pub(super) grant_method: GrantMethod,
-    /// Sends are executed by the thread that posts them.
+    /// On a software device, sends execute on the posting thread.
     pub(super) is_software: bool,
-    /// READs of one connection that may be outstanding, each way.
+    /// Maximum number of outstanding READs per connection and direction.
     pub(super) reads: u8,
     pub(super) links: Arc<LinkTable>,
     pub(super) pool: Pool,
@@ -177,7 +173,7 @@ impl Device {
         }))
     }
 
-    /// Room for the completions of one more connection, at the core that has the least to do.
+    /// Reserves completion queue entries for a new connection, on the least loaded poller.
     pub(super) fn reserve(&self, completions: u32) -> io::Result<CqReservation> {
         let mut pollers = self.pollers.lock();
         let idlest =
@@ -196,12 +192,12 @@ impl Device {
         poller.reserve(completions)
     }
 
-    /// The pool, for a connection over this device.
+    /// Returns a pool handle that prefers this device's NUMA node.
     pub(super) fn local_pool(&self) -> Pool {
         self.pool.near(self.numa_node)
     }
 
-    /// Message memory for one connection.
+    /// Allocates message memory for one connection.
     pub(super) fn slots(self: &Arc<Self>) -> io::Result<MessageSlots> {
         let mut messages = self.messages.lock();
         if messages.free.is_empty() {
@@ -221,7 +217,7 @@ struct MessagePool {
 /// Registered memory for the messages of several connections.
 struct MessageChunk {
     region: Region,
-    /// After `region`, which is deregistered first.
+    /// Declared after `region`, which must be deregistered first.
     memory: Mapping,
 }
 
@@ -235,7 +231,7 @@ impl MessageChunk {
     }
 }
 
-/// The message memory of one connection; returns to its device.
+/// One connection's message memory, returned to the device on drop.
 pub(super) struct MessageSlots {
     device: Arc<Device>,
     chunk: Arc<MessageChunk>,
@@ -247,25 +243,25 @@ impl MessageSlots {
         self.chunk.region.local_key()
     }
 
-    /// Where a slot begins: receives first, then staged sends.
+    /// Returns a slot's address. Receive slots come first, then staged sends.
     pub(super) fn address(&self, slot: usize) -> u64 {
         debug_assert!(slot < RECEIVE_SLOTS + SEND_SLOTS);
         self.chunk.memory.base().as_ptr() as u64 + (self.place * CONNECTION_BYTES + slot * SLOT_BYTES) as u64
     }
 
-    /// What the device has put into a slot.
+    /// Returns the bytes received in a slot.
     ///
     /// # Safety
-    /// The device does not touch the slot while the bytes are looked at: its receive has completed and was not posted again.
+    /// The device must not access the slot while the slice is in use: its receive has completed, and was not posted again.
     pub(super) unsafe fn received(&self, slot: usize, bytes: usize) -> &[u8] {
-        // SAFETY: inside the chunk's mapping, initialised (a new memfd is zeroed); the caller vouches for the rest.
+        // SAFETY: the range is inside the chunk's mapping and initialised (a new memfd is zeroed); the caller guarantees the rest.
         unsafe { std::slice::from_raw_parts(self.address(slot) as *const u8, bytes.min(SLOT_BYTES)) }
     }
 
-    /// Fills a slot.
+    /// Copies `parts` into a slot, and returns the number of bytes written.
     ///
     /// # Safety
-    /// The slot is the caller's: no work request that uses it is outstanding.
+    /// The caller must own the slot, and no outstanding work request may use it.
     pub(super) unsafe fn fill(&self, slot: usize, parts: [&[u8]; 2]) -> usize {
         let mut at = self.address(slot) as *mut u8;
         let mut filled = 0;

@@ -1,4 +1,4 @@
-//! Registrations of memory that is not the processor's. The library's call is looked for at run time, since rdma-core has it from version 34 on.
+//! Registration of device memory through DMA-BUF. The library function is resolved at run time, since rdma-core has it only from version 34.
 
 use super::ffi::{Access, ProtectionDomain, Region};
 use crate::memory::DmaBuf;
@@ -8,20 +8,20 @@ use std::io;
 use std::os::fd::AsRawFd as _;
 use std::sync::{Arc, OnceLock};
 
-/// `ibv_reg_dmabuf_mr`: domain, offset, length, address for peers, descriptor, access.
+/// `ibv_reg_dmabuf_mr`: domain, offset, length, remote address, descriptor, access.
 type RegisterFn = unsafe extern "C" fn(*mut ibv_pd, u64, usize, u64, c_int, c_int) -> *mut ibv_mr;
 
 fn resolve_register_fn() -> Option<RegisterFn> {
     static SYMBOL: OnceLock<Option<RegisterFn>> = OnceLock::new();
     *SYMBOL.get_or_init(|| {
-        // SAFETY: it only looks up a name, among the libraries that this one was linked with too.
+        // SAFETY: this only looks up a symbol in the loaded libraries.
         let found = unsafe { libc::dlsym(libc::RTLD_DEFAULT, c"ibv_reg_dmabuf_mr".as_ptr()) };
-        // SAFETY: the function of that name has this type wherever there is one (libibverbs/verbs.h).
+        // SAFETY: if the symbol exists, it has this type (libibverbs/verbs.h).
         (!found.is_null()).then(|| unsafe { std::mem::transmute::<*mut libc::c_void, RegisterFn>(found) })
     })
 }
 
-/// Registers `bytes` from a place in the memory on, which peers then see at `address`.
+/// Registers `bytes` starting at offset `from`, which peers then see at `address`.
 pub(super) fn register(
     domain: &Arc<ProtectionDomain>,
     memory: &DmaBuf,

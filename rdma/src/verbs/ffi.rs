@@ -1,9 +1,8 @@
-//! The objects of libibverbs as owners: each is given back when it is dropped, and holds what it was made of.
+//! RAII wrappers for libibverbs objects. Each frees its object on drop, and keeps the objects it depends on alive.
 //!
-//! Nothing here decides anything; it turns return codes into `io::Error` and pointers into types that are `Send`.
+//! The module has no policy: it only turns return codes into `io::Error`, and pointers into `Send` types.
 //!
-//! Invariant: an object outlives everything that was made of it (a CQ its queue pairs, a domain its regions and windows), by
-//! `Arc` or by the order of fields.
+//! Invariant: an object outlives everything created from it (a CQ its queue pairs, a domain its regions and windows), through `Arc` or field order.
 
 use super::context::{Context, OpenDevice};
 use super::return_code::check;
@@ -25,16 +24,15 @@ fn not_null<T>(pointer: *mut T) -> io::Result<NonNull<T>> {
     NonNull::new(pointer).ok_or_else(io::Error::last_os_error)
 }
 
-/// Makes a descriptor return at once when there is nothing to read.
 pub(super) fn set_non_blocking(fd: BorrowedFd<'_>) -> io::Result<()> {
     let flags = rustix::fs::fcntl_getfl(fd)?;
     Ok(rustix::fs::fcntl_setfl(fd, flags | rustix::fs::OFlags::NONBLOCK)?)
 }
 
-/// The names of the RDMA devices of this machine. The error is the reason why there are none to be seen.
+/// Returns the names of this machine's RDMA devices.
 pub(super) fn device_names() -> io::Result<Vec<String>> {
     let mut count = 0;
-    // SAFETY: plain calls; the list is read up to its count and freed once, names are copied before.
+    // SAFETY: the list is read only up to its count, and freed once, after the names are copied.
     unsafe {
         let list = not_null(ibv_get_device_list(&raw mut count))?;
         let names = (0..count as usize)
@@ -47,13 +45,13 @@ pub(super) fn device_names() -> io::Result<Vec<String>> {
     }
 }
 
-/// What memory and queue pairs must have in common.
+/// A protection domain, which queue pairs must share with the memory that they use.
 pub(super) struct ProtectionDomain {
     domain: NonNull<ibv_pd>,
     _device: OpenDevice,
 }
 
-// SAFETY: libibverbs may be called from every thread.
+// SAFETY: libibverbs is thread-safe.
 unsafe impl Send for ProtectionDomain {}
 // SAFETY: as above.
 unsafe impl Sync for ProtectionDomain {}
@@ -72,12 +70,12 @@ impl ProtectionDomain {
 
 impl Drop for ProtectionDomain {
     fn drop(&mut self) {
-        // SAFETY: allocated by us, and whatever was made of it holds it by `Arc`.
+        // SAFETY: we allocated it, and all objects created from it hold it by `Arc`.
         log_failure("deallocate a protection domain", check(unsafe { ibv_dealloc_pd(self.domain.as_ptr()) }));
     }
 }
 
-/// Calls that a card's firmware answers, in this process: tests see to it that there are none on the way of a request.
+/// Counts this process's calls that need a firmware command. Tests check that requests cause none.
 #[cfg(test)]
 pub(super) static FIRMWARE_COMMANDS: std::sync::atomic::AtomicU64 = std::sync::atomic::AtomicU64::new(0);
 
@@ -92,22 +90,22 @@ fn log_failure(action: &str, result: io::Result<()>) {
     }
 }
 
-/// What a registration permits.
+/// The access rights of a registration.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Access {
-    /// The device may use it in our own operations, and windows may be bound to it.
+    /// Local access, and windows may be bound.
     LocalAndWindows,
-    /// The device may use it in our own operations, and nothing else.
+    /// Local access only.
     Local,
-    /// As above, and any queue pair of the domain may write.
+    /// Local access, and remote writes through any queue pair of the domain.
     RemoteWrite,
-    /// As above, and any queue pair of the domain may read.
+    /// Local access, and remote reads through any queue pair of the domain.
     RemoteRead,
-    /// As `LocalAndWindows`, for memory that nobody may write to.
+    /// Like `LocalAndWindows`, for read-only memory.
     LocalReadAndWindows,
-    /// As `RemoteRead`, for memory that nobody may write to.
+    /// Like `RemoteRead`, for read-only memory.
     RemoteReadOnly,
-    /// As `Local`, for memory that nobody may write to.
+    /// Like `Local`, for read-only memory.
     LocalRead,
 }
 
@@ -130,13 +128,13 @@ impl Access {
     }
 }
 
-/// Registered memory. The memory itself is the caller's to keep.
+/// A memory registration. The caller must keep the memory itself alive.
 pub(super) struct Region {
     region: NonNull<ibv_mr>,
     domain: Arc<ProtectionDomain>,
 }
 
-// SAFETY: libibverbs may be called from every thread; the keys never change.
+// SAFETY: libibverbs is thread-safe, and the keys never change.
 unsafe impl Send for Region {}
 // SAFETY: as above.
 unsafe impl Sync for Region {}
@@ -145,7 +143,7 @@ impl Region {
     /// Registers `bytes` at `memory`, which the device and peers then see at `address`.
     ///
     /// # Safety
-    /// The memory stays mapped until the region is dropped, and its owners expect the device to touch it.
+    /// The memory must stay mapped until the region is dropped, and its owners must expect the device to access it.
     pub(super) unsafe fn register(
         domain: &Arc<ProtectionDomain>,
         memory: *mut u8,
@@ -153,16 +151,14 @@ impl Region {
         address: u64,
         access: Access,
     ) -> io::Result<Self> {
-        // SAFETY: as the caller promises.
+        // SAFETY: guaranteed by the caller.
         unsafe { Self::with_flags(domain, memory, bytes, address, access.flags()) }
     }
 
-    /// The same of a pool, whose bytes the device may write in any order: what is in it is looked at only after a completion, and that stays behind
-    /// the bytes (PCI Express, "Relaxed Ordering": the attribute is of each write, and the completion's does not have it). An older kernel may not
-    /// know the wish.
+    /// Like `register`, with relaxed ordering, which lets the device write bytes in any order. That is safe because pool memory is read only after a completion, which cannot overtake the data: in PCI Express the attribute applies per write, and the completion's write does not have it. Falls back to strict ordering on older kernels.
     ///
     /// # Safety
-    /// As of [`Region::register`].
+    /// As for [`Region::register`].
     pub(super) unsafe fn register_pool(
         domain: &Arc<ProtectionDomain>,
         memory: *mut u8,
@@ -171,7 +167,7 @@ impl Region {
         access: Access,
     ) -> io::Result<Self> {
         let relaxed = access.flags() | RELAXED_ORDERING;
-        // SAFETY: as the caller promises.
+        // SAFETY: guaranteed by the caller.
         unsafe {
             Self::with_flags(domain, memory, bytes, address, relaxed)
                 .or_else(|_| Self::register(domain, memory, bytes, address, access))
@@ -179,7 +175,7 @@ impl Region {
     }
 
     /// # Safety
-    /// As of [`Region::register`].
+    /// As for [`Region::register`].
     unsafe fn with_flags(
         domain: &Arc<ProtectionDomain>,
         memory: *mut u8,
@@ -188,17 +184,17 @@ impl Region {
         flags: i32,
     ) -> io::Result<Self> {
         count_firmware_command();
-        // SAFETY: a live domain, and memory that the caller vouches for.
+        // SAFETY: the domain is live, and the caller guarantees that the memory is valid.
         let region =
             unsafe { ibv_reg_mr_iova(domain.as_ptr(), memory.cast::<c_void>(), bytes, address, flags) };
-        // SAFETY: a region of this domain, or nothing.
+        // SAFETY: a region of this domain, or null.
         unsafe { Self::from_raw(region, domain) }
     }
 
-    /// What a call of the library has registered.
+    /// Takes ownership of a registration returned by the library.
     ///
     /// # Safety
-    /// A region of this domain that nobody else has, or nothing.
+    /// `region` must be null, or a region of this domain with no other owner.
     pub(super) unsafe fn from_raw(region: *mut ibv_mr, domain: &Arc<ProtectionDomain>) -> io::Result<Self> {
         Ok(Self { region: not_null(region)?, domain: domain.clone() })
     }
@@ -221,7 +217,7 @@ impl Region {
         Arc::ptr_eq(&self.domain, domain)
     }
 
-    /// When it succeeds, no access to the memory is in progress or succeeds any more.
+    /// On success, no access to the memory is in progress, and later ones fail.
     pub(super) fn deregister(self) -> Result<(), (Self, io::Error)> {
         let this = ManuallyDrop::new(self);
         // SAFETY: registered by us, and deregistered once: this value is not dropped if that succeeds.
@@ -239,20 +235,20 @@ impl Region {
 impl Drop for Region {
     fn drop(&mut self) {
         count_firmware_command();
-        // SAFETY: registered by us; windows bound to it are dropped before (the order of fields of those who hold both).
+        // SAFETY: we registered it. Windows bound to it are dropped first, by the field order of the types that hold both.
         log_failure("deregister memory", check(unsafe { ibv_dereg_mr(self.region.as_ptr()) }));
     }
 }
 
-/// A window of type 2: opened onto a part of a region by a work request, for one queue pair.
+/// A type 2 memory window, which a work request binds to part of a region for one queue pair.
 pub(super) struct MemoryWindow {
     window: NonNull<ibv_mw>,
     _domain: Arc<ProtectionDomain>,
 }
 
-// SAFETY: libibverbs may be called from every thread.
+// SAFETY: libibverbs is thread-safe.
 unsafe impl Send for MemoryWindow {}
-// SAFETY: as above; the key is written by the one thread that binds it, before anyone else knows of it.
+// SAFETY: as above; only the binding thread writes the key, before it is shared.
 unsafe impl Sync for MemoryWindow {}
 
 impl MemoryWindow {
@@ -268,15 +264,15 @@ impl MemoryWindow {
         self.window.as_ptr()
     }
 
-    /// The key that it was allocated with, or bound with the last time.
+    /// Returns the key from the window's allocation or its last bind.
     pub(super) fn key(&self) -> u32 {
         // SAFETY: a live window.
         unsafe { (*self.window.as_ptr()).rkey }
     }
 
-    /// Notes the key that it was bound with: the library leaves that to its user, and names the window by it when it is bound again.
+    /// Records the key of the last bind. The library leaves this to its user, and identifies the window by that key in the next bind.
     pub(super) fn set_key(&self, key: u32) {
-        // SAFETY: a live window, which has one owner; no work request that names it is outstanding.
+        // SAFETY: a live window with a single owner; no outstanding work request refers to it.
         unsafe { (*self.window.as_ptr()).rkey = key }
     }
 }
@@ -284,18 +280,18 @@ impl MemoryWindow {
 impl Drop for MemoryWindow {
     fn drop(&mut self) {
         count_firmware_command();
-        // SAFETY: allocated by us. If it was open, no access through it succeeds or is in progress when this returns.
+        // SAFETY: we allocated it. Once this returns, no access through it is in progress or can succeed.
         log_failure("deallocate a memory window", check(unsafe { ibv_dealloc_mw(self.window.as_ptr()) }));
     }
 }
 
-/// Where completion queues ring.
+/// The channel that delivers completion queue events.
 pub(super) struct CompletionChannel {
     channel: NonNull<ibv_comp_channel>,
     _device: OpenDevice,
 }
 
-// SAFETY: libibverbs may be called from every thread.
+// SAFETY: libibverbs is thread-safe.
 unsafe impl Send for CompletionChannel {}
 // SAFETY: as above.
 unsafe impl Sync for CompletionChannel {}
@@ -309,7 +305,7 @@ impl CompletionChannel {
         Ok(channel)
     }
 
-    /// Takes one event, and tells the number that its queue was created with; `None` when there is no event.
+    /// Takes one event, and returns its queue's number, or `None` if there is no event.
     pub(super) fn take_event(&self) -> Option<usize> {
         let (mut queue, mut number) = (null_mut(), null_mut());
         // SAFETY: a live channel; the queue of an event lives until its events are acknowledged, which is done at once.
@@ -340,7 +336,6 @@ impl Drop for CompletionChannel {
     }
 }
 
-/// A queue of completions.
 pub(super) struct CompletionQueue {
     queue: NonNull<ibv_cq>,
     _channel: Arc<CompletionChannel>,
@@ -352,7 +347,7 @@ unsafe impl Send for CompletionQueue {}
 unsafe impl Sync for CompletionQueue {}
 
 impl CompletionQueue {
-    /// `number` is what the channel tells of its events.
+    /// `number` identifies the queue in the channel's events.
     pub(super) fn create(
         context: Context,
         entries: u32,
@@ -377,15 +372,15 @@ impl CompletionQueue {
         self.queue.as_ptr()
     }
 
-    /// The next completion rings the channel.
+    /// Requests an event for the next completion.
     pub(super) fn arm(&self) -> io::Result<()> {
         // SAFETY: a live queue.
         check(unsafe { ibv_req_notify_cq(self.queue.as_ptr(), 0) })
     }
 
-    /// Takes completions that are there; how many.
+    /// Polls completions into `into`, and returns their number.
     pub(super) fn poll(&self, into: &mut [ibv_wc]) -> usize {
-        // SAFETY: a live queue, and room for as many as are asked for.
+        // SAFETY: a live queue, and `into` has space for the requested count.
         let count = unsafe { ibv_poll_cq(self.queue.as_ptr(), into.len() as i32, into.as_mut_ptr()) };
         usize::try_from(count).unwrap_or(0)
     }

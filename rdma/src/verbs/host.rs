@@ -1,10 +1,8 @@
-//! Memory that somebody else owns, as a device knows it.
+//! Registration of caller-owned memory with a device.
 //!
-//! It is registered whole when it is first needed on a device, in the protection domain of the pool, for local use and for windows:
-//! no peer gets in by that. Where a window needs a registration of exactly its range ([`super::link::window`]), that one alone is made. A
-//! device that refused it is not asked again at once: a transfer in many pieces would ask as often.
+//! The memory is registered in full on its first use on a device, in the pool's protection domain, for local access and window binding only: this gives peers no access. If a window needs a registration of exactly its range ([`super::link::window`]), only that one is made. A failed registration is not retried immediately, since a transfer would otherwise retry it for every chunk.
 //!
-//! Invariant: a registration ends before its memory does: [`AdoptedMemory`] drops it first, and whoever uses it holds the `AdoptedMemory`.
+//! Invariant: a registration never outlives its memory: [`AdoptedMemory`] drops it first, and all its users hold the `AdoptedMemory`.
 
 use super::device::{Device, GrantMethod};
 use super::ffi::{Access, Region};
@@ -14,10 +12,10 @@ use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// A device that refused memory is not asked for it again for so long.
+/// Minimum delay before a failed registration is retried.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// All memory of one owner, with one device.
+/// The registration of a whole `AdoptedMemory` with one device.
 pub(super) struct HostRegistration(Region);
 
 impl HostRegistration {
@@ -27,7 +25,7 @@ impl HostRegistration {
 }
 
 impl Device {
-    /// The registration of such memory here, made when there is none yet.
+    /// Returns the memory's registration with this device, creating it on first use.
     pub(super) fn host_registration(&self, host: &AdoptedMemory) -> io::Result<Arc<HostRegistration>> {
         let mut registered = host.registered.lock();
         let mut registrations =
@@ -45,7 +43,7 @@ impl Device {
             (_, false) => Access::LocalReadAndWindows,
         };
         let address = ADDRESS_BASE + host.offset() as u64;
-        // SAFETY: the owner keeps the memory until `host` is dropped, which drops its registrations before.
+        // SAFETY: the owner keeps the memory alive until `host` is dropped, and `host` drops its registrations first.
         let region =
             unsafe { Region::register(&self.domain, host.start().as_ptr(), host.bytes(), address, access) };
         let region = region.inspect_err(|error| {
@@ -58,7 +56,7 @@ impl Device {
         Ok(registration)
     }
 
-    /// The local key of memory that was prepared.
+    /// Returns the memory's local key, if it has been registered with this device.
     pub(super) fn host_key(&self, host: &AdoptedMemory) -> Option<u32> {
         let registered = host.registered.lock();
         let mut registrations =

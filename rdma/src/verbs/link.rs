@@ -1,12 +1,10 @@
-//! One end of a connection on a device: what was asked, what is posted, what has completed.
+//! One end of a verbs connection: queued operations, posted work requests and their completions.
 //!
-//! Operations wait in `outbox` until there is room in the device's send queue and, where they consume a receive of the peer, a
-//! credit for it; whoever finds some posts them (`posting.rs`). What arrives is in `inbound.rs`, how it ends in `lifecycle.rs`.
+//! Operations wait in `outbox` for space in the device's send queue and, if they consume one of the peer's receives, for a credit. Any thread that finds these available posts them (`posting.rs`). See `inbound.rs` for receives and `lifecycle.rs` for teardown.
 //!
-//! Only the last work request of a chain is signalled; its completion stands for those before it, as a queue pair completes
-//! in order.
+//! Only the last work request of a chain is signalled. Its completion covers the earlier ones, since a queue pair completes in order.
 //!
-//! Invariant: a work request leaves `posted` by its completion or with the queue pair, never because somebody stopped waiting.
+//! Invariant: a work request leaves `posted` only on completion or when the queue pair is destroyed, never because a caller stopped waiting.
 
 mod closing;
 mod inbound;
@@ -39,7 +37,7 @@ use std::sync::{Arc, Weak};
 use std::time::Instant;
 use tokio::sync::Notify;
 
-/// In the low half of an id: a receive, with its slot; else the low bits of a send's number.
+/// Set in the low half of a work request id for a receive, whose other bits are then its slot. For a send, they are the low bits of its number.
 const RECEIVE_FLAG: u32 = 1 << 31;
 
 /// One end of a connection over a device.
@@ -48,23 +46,23 @@ pub(crate) struct VerbsLink {
     pub(crate) shutdown: ShutdownSignal,
     pub(super) number: u32,
     state: Mutex<State>,
-    /// Something for the connection's task to look at.
+    /// Wakes the connection's task.
     pub(super) work: Notify,
-    /// When the connection's task looks again by itself.
+    /// When the connection's task next wakes up without being notified.
     pub(super) next_wakeup: Mutex<Instant>,
     this: Weak<Self>,
     pub(super) queue_pair: DeviceQueuePair,
     pub(super) slots: MessageSlots,
     pub(super) cq_reservation: CqReservation,
-    /// Windows that are free for the next grants, the one that was closed longest ago first.
+    /// Free memory windows for future grants, least recently closed first.
     windows: Mutex<VecDeque<MemoryWindow>>,
-    /// After the queue pair, which needs its id.
+    /// Dropped after the queue pair, which needs its connection manager id.
     pub(super) cm: Cm,
     pub(super) device: Arc<Device>,
 }
 
 impl VerbsLink {
-    /// The queue pair stands, and nothing has been posted to it.
+    /// Wraps a newly created queue pair, to which nothing has been posted yet.
     pub(super) fn new(
         pair: QueuePair,
         device: &Arc<Device>,
@@ -98,7 +96,7 @@ impl VerbsLink {
         self.cm.liveness_fd()
     }
 
-    /// The peer has so many more receives ready.
+    /// Records that the peer has posted `receives` more receives.
     pub(super) fn add_credits(&self, receives: u16) {
         self.state.lock().credits += u32::from(receives);
     }
@@ -107,7 +105,7 @@ impl VerbsLink {
         self.this.clone()
     }
 
-    /// Enters a chain of operations in the order of posting, and posts what there is room for.
+    /// Queues a chain of operations in order, and posts as many as the send queue has space for.
     pub(crate) fn post(
         &self,
         chain: impl Iterator<Item = (Operation, Completer)>,
@@ -133,14 +131,14 @@ impl VerbsLink {
         Ok(posted)
     }
 
-    /// The work requests of an operation. Their memory is the operation's.
+    /// Builds the work requests of an operation. They refer to memory that the operation owns.
     fn work_requests(&self, operation: &Operation) -> Vec<Data> {
         let local = |offset: usize, bytes: usize, host: Option<&Arc<AdoptedMemory>>| LocalBuffer {
             address: ADDRESS_BASE + offset as u64,
             bytes: bytes as u32,
             key: match host {
                 None => self.device.region.local_key(),
-                // Prepared before it is posted; else the device refuses it.
+                // `prepare` registers the memory before posting; otherwise the device rejects the request.
                 Some(host) => self.device.host_key(host).unwrap_or(0),
             },
         };
@@ -169,7 +167,7 @@ impl VerbsLink {
         }
     }
 
-    /// Makes such memory known to the device, for an operation that is about to be posted.
+    /// Registers caller-owned memory with the device, for an operation that is about to be posted.
     pub(crate) fn prepare(&self, host: &Arc<AdoptedMemory>) -> Result<(), OperationError> {
         self.device.host_registration(host).map(drop).map_err(|_| OperationError::LocalProtection)
     }
@@ -179,7 +177,7 @@ impl VerbsLink {
         self.pump();
     }
 
-    /// Takes back a binding that was not posted.
+    /// Cancels a binding that has not been posted yet. Returns whether it was still queued.
     pub(super) fn cancel_binding(&self, binding: &Arc<WindowBinding>) -> bool {
         let mut state = self.state.lock();
         let is_match =
@@ -199,7 +197,7 @@ impl VerbsLink {
         self.pump();
     }
 
-    /// Has the device find out whether the peer's still answers, by a WRITE of nothing; unless it is at something that tells.
+    /// Checks that the peer's device still responds, with a zero-length WRITE. Skipped while work requests are outstanding, as those would reveal a failure too.
     pub(super) fn probe(&self) {
         {
             let mut state = self.state.lock();
@@ -211,7 +209,7 @@ impl VerbsLink {
         self.pump();
     }
 
-    /// Drops what waits, and lets one last word follow what is posted.
+    /// Drops the queued work requests, and queues `bye` as the final message after those already posted.
     pub(super) fn begin_closing(&self, held: Vec<Operation>, bye: Option<Bye>) {
         let mut state = self.state.lock();
         state.outbox.clear();
@@ -251,7 +249,7 @@ impl VerbsLink {
             }
         }
         closed.into_iter().for_each(|closing| closing.finish(self));
-        // An operation whose first fragments have left is not complete before its last one has.
+        // A fragmented operation is complete only when its last fragment is.
         self.pair.sends.complete_placed_through(through);
         if failed {
             self.operation_failed(outcome, failing);

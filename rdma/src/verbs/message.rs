@@ -1,56 +1,52 @@
-//! What the two ends say to each other in SENDs and in the private data of connection management. Pure: bytes in, words out.
+//! Wire format of SENDs and of the connection manager's private data. Encoding and decoding only, without I/O.
 //!
 //! ```text
 //! head of a SEND, 8 bytes   0 kind   1 flags (bit 0: last fragment)   2..4 credits given back   4..8 code (bye)   then payload
 //! greeting, 12 bytes        0..4 "10-4"   4 version   5 own length   6..8 receives   8..12 zero
 //! ```
 //!
-//! Numbers are little-endian. A message longer than a slot travels in fragments, back to back on its queue pair. A credit stands
-//! for one receive that a message's fragment or an immediate may consume; the other kinds consume receives that are kept apart
-//! for them.
+//! Integers are little-endian. A message longer than a slot is sent as consecutive fragments on its queue pair. A credit represents one receive that a fragment or an immediate may consume; the other kinds consume receives reserved for them.
 
 use crate::OperationError;
 
-/// Bytes of a head.
 pub(super) const HEADER_BYTES: usize = 8;
-/// Payload of one fragment, bytes.
+/// Maximum payload of one fragment.
 pub(super) const FRAGMENT_BYTES: usize = 4096;
-/// Memory of one receive or staged send, bytes.
+/// Buffer size of one receive or staged send.
 pub(super) const SLOT_BYTES: usize = HEADER_BYTES + FRAGMENT_BYTES;
-/// Bytes of a greeting.
 pub(super) const GREETING_BYTES: usize = 12;
 
 const MAGIC: [u8; 4] = *b"10-4";
 const VERSION: u8 = 1;
-/// A code with this bit speaks of the hearer's operation, without it of the speaker's own.
+/// Set in an error code if it concerns the receiver's operation rather than the sender's.
 const RECEIVER_ERROR_FLAG: u32 = 0x100;
 
-/// The head of a SEND.
+/// The header of a SEND.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Header {
     pub(super) kind: Kind,
-    /// Receives that the speaker has made ready again since it last said so.
+    /// Number of receives that the sender has reposted since it last returned credits.
     pub(super) credits: u16,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Kind {
-    /// A part of a message follows.
+    /// The payload is a fragment of a message.
     Fragment { last: bool },
-    /// Nothing but credits.
+    /// Carries only credits.
     Credits,
-    /// The last SEND.
+    /// The connection's final SEND.
     Bye(Bye),
 }
 
-/// Why an end hangs up.
+/// The reason for closing a connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Bye {
-    /// In order.
+    /// Orderly shutdown.
     Closed,
-    /// The speaker's own operation failed without the device knowing.
+    /// The sender's own operation failed in a way that the device did not detect.
     SenderError(OperationError),
-    /// The speaker refuses what the hearer did.
+    /// The sender rejected an operation of the receiver.
     ReceiverError(OperationError),
 }
 
@@ -70,7 +66,7 @@ impl Header {
         bytes
     }
 
-    /// The head and what follows it; `None` for anything that `encode` does not make.
+    /// Returns the header and the payload, or `None` for any input that `encode` cannot produce.
     pub(super) fn decode(bytes: &[u8]) -> Option<(Self, &[u8])> {
         let (head, payload) = bytes.split_first_chunk::<HEADER_BYTES>()?;
         let [kind, flags, low, high, ..] = *head;
@@ -93,10 +89,10 @@ impl Header {
     }
 }
 
-/// What each end tells the other with the request for a connection and with its answer.
+/// The private data of a connection request and of its reply.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Greeting {
-    /// Receives that may be consumed before the first credits come back.
+    /// Initial credits: the number of receives that the peer may consume.
     pub(super) receives: u16,
 }
 
@@ -109,7 +105,7 @@ impl Greeting {
         bytes
     }
 
-    /// Connection management pads private data with zeroes; a greeting carries its own length. `None` for another version.
+    /// Ignores the connection manager's zero padding; a greeting carries its own length. Returns `None` for other versions.
     pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
         let greeting = bytes.first_chunk::<GREETING_BYTES>()?;
         let receives = u16::from_le_bytes(*greeting.get(6..)?.first_chunk()?);

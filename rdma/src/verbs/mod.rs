@@ -1,16 +1,11 @@
-//! The fabric over RDMA devices: InfiniBand, RoCE v2, iWARP, Soft-RoCE, by libibverbs and librdmacm.
+//! The fabric over RDMA devices (InfiniBand, RoCE v2, iWARP, Soft-RoCE), using libibverbs and librdmacm.
 //!
-//! Each connection is an RC queue pair that connection management made; one-sided operations are the device's, which also
-//! checks every access of a peer ([`link::window`]). Around them stands what a device does not do: credits, so that no SEND meets a peer
-//! without a receive ([`link::inbound`]); the proof of the cluster key over the new connection, before anybody is handed it ([`stream`]),
-//! as nothing protects RoCE; the expiry of grants, deadlines, and the way down in order ([`link::lifecycle`]). [`message`] draws every byte.
+//! Each connection is an RC queue pair set up by the connection manager. The device executes one-sided operations, and checks every access by a peer ([`link::window`]). This module adds what the device lacks: credits, so that every SEND finds a posted receive ([`link::inbound`]); authentication with the cluster key before a new connection is handed out ([`stream`]), since RoCE has none; and grant expiry, deadlines and orderly teardown ([`link::lifecycle`]). [`message`] documents the wire format.
 //!
-//! What it cannot do: tell a paused peer from a working one by a one-sided operation, which the peer's device executes whether or
-//! not its process runs; encrypt; move a connection to another port, which its user makes anew there.
+//! Limitations: one-sided operations cannot detect a paused peer, since its device executes them whether or not its process runs. Traffic is not encrypted. A connection cannot migrate to another port; its user must reconnect there.
 //!
-//! Invariant: an object of the device is destroyed after everything that was made of it, and memory is let go after the
-//! device can no longer touch it.
-#![allow(unsafe_code)] // libibverbs and librdmacm.
+//! Invariant: a device object is destroyed after all objects created from it, and memory is released only when the device can no longer access it.
+#![allow(unsafe_code)] // FFI to libibverbs and librdmacm.
 
 mod binding;
 mod cm;

@@ -1,6 +1,6 @@
-//! A queue pair of the device, and work requests as plain values until the moment that they are posted.
+//! A device queue pair, and work requests as plain values that are converted to libibverbs structs when posted.
 //!
-//! Invariant: the queue pair is destroyed once, when nobody posts to it (`RwLock`), and before its id and its queues.
+//! Invariant: the queue pair is destroyed once, while no thread is posting to it (`RwLock`), and before its connection manager id and completion queues.
 
 use super::binding::WindowBinding;
 use super::cm::CmId;
@@ -18,16 +18,15 @@ use std::mem::zeroed;
 use std::ptr::{NonNull, null_mut};
 use std::sync::Arc;
 
-/// Work requests of operations that may be outstanding.
+/// Maximum number of outstanding work requests for operations.
 pub(super) const DATA_REQUESTS: usize = 160;
-/// Work requests beside: windows that are opened and closed, credits, the last word.
+/// Maximum number of outstanding control requests: window binds and invalidations, credits, probes and the `Bye`.
 pub(super) const CONTROL_REQUESTS: usize = 64;
-/// Completions that one connection can have outstanding.
+/// Maximum number of outstanding completions per connection.
 pub(super) const COMPLETIONS: u32 = (DATA_REQUESTS + CONTROL_REQUESTS + RECEIVE_SLOTS) as u32;
-/// SENDs up to this length, head included, need no memory until they have left.
+/// SENDs up to this length, including the header, are sent inline and need no buffer.
 pub(super) const INLINE_BYTES: usize = 64;
 
-/// A work request.
 pub(super) struct WorkRequest {
     pub(super) id: u64,
     pub(super) signalled: bool,
@@ -54,13 +53,13 @@ pub(super) enum WorkKind {
         length: usize,
     },
     Bind(Arc<WindowBinding>),
-    /// Closes the window of this key.
+    /// Invalidates the memory window with this key.
     Invalidate {
         key: u32,
     },
 }
 
-/// Registered memory of this end.
+/// A range of local registered memory.
 #[derive(Clone, Copy)]
 pub(super) struct LocalBuffer {
     pub(super) address: u64,
@@ -69,7 +68,7 @@ pub(super) struct LocalBuffer {
 }
 
 impl WorkRequest {
-    /// Bytes that the posting thread moves itself where the device is software.
+    /// Returns the number of bytes that the posting thread copies on a software device.
     pub(super) fn bytes(&self) -> usize {
         match &self.work {
             WorkKind::Write { local, .. } | WorkKind::Send { local } => local.bytes as usize,
@@ -86,18 +85,17 @@ struct Handle {
     pair: NonNull<ibv_qp>,
 }
 
-// SAFETY: libibverbs and librdmacm may be called from every thread.
+// SAFETY: libibverbs and librdmacm are thread-safe.
 unsafe impl Send for Handle {}
 // SAFETY: as above.
 unsafe impl Sync for Handle {}
 
-/// The queue pair of an id, until it is destroyed.
 pub(super) struct DeviceQueuePair(RwLock<Option<Handle>>);
 
 impl DeviceQueuePair {
-    /// Made for a connection of this id. The id must be destroyed later than it.
+    /// Creates the queue pair for `id`, which must outlive it.
     pub(super) fn create(device: &Device, id: &CmId, reservation: &CqReservation) -> io::Result<Self> {
-        // SAFETY: a plain structure of numbers and pointers; zero is a valid value of each.
+        // SAFETY: a plain struct of integers and pointers, for which all zeros is valid.
         let mut attributes = unsafe { zeroed::<ibv_qp_init_attr>() };
         attributes.send_cq = reservation.queue.queue.as_ptr();
         attributes.recv_cq = attributes.send_cq;
@@ -107,7 +105,7 @@ impl DeviceQueuePair {
         attributes.cap.max_recv_sge = 1;
         attributes.cap.max_inline_data = INLINE_BYTES as u32;
         attributes.qp_type = ibv_qp_type::IBV_QPT_RC;
-        // SAFETY: a live id, a domain and queues of its device.
+        // SAFETY: the id is live, and the domain and completion queues belong to its device.
         check(unsafe { rdma_create_qp(id.as_ptr(), device.domain.as_ptr(), &raw mut attributes) })?;
         // SAFETY: the call has set the id's queue pair.
         let pair = NonNull::new(unsafe { (*id.as_ptr()).qp }).ok_or(io::ErrorKind::OutOfMemory)?;
@@ -115,7 +113,7 @@ impl DeviceQueuePair {
         Ok(Self(RwLock::new(Some(Handle { id, pair }))))
     }
 
-    /// Posts requests in order. The error tells how many were posted.
+    /// Posts requests in order. On failure, returns the number that were posted.
     pub(super) fn post(&self, requests: &[WorkRequest]) -> Result<(), usize> {
         let handle = self.0.read();
         let Some(handle) = handle.as_ref() else { return Err(0) };
@@ -130,15 +128,15 @@ impl DeviceQueuePair {
         let mut sge = ibv_sge { addr: slot.address, length: slot.bytes, lkey: slot.key };
         let mut request = ibv_recv_wr { wr_id: id, next: null_mut(), sg_list: &raw mut sge, num_sge: 1 };
         let mut bad = null_mut();
-        // SAFETY: a live queue pair; the slot is the device's until the receive completes.
+        // SAFETY: a live queue pair; the device owns the slot until the receive completes.
         check(unsafe { ibv_post_recv(handle.pair.as_ptr(), &raw mut request, &raw mut bad) })
     }
 
-    /// Whether the device has it in the error state.
+    /// Returns whether the queue pair is in the error state or destroyed.
     pub(super) fn is_in_error(&self) -> bool {
         let handle = self.0.read();
         let Some(handle) = handle.as_ref() else { return true };
-        // SAFETY: plain structures of numbers, for the library to fill in.
+        // SAFETY: plain structs, for which all zeros is valid; the library fills them in.
         let (mut state, mut init_attributes) =
             unsafe { (zeroed::<ibv_qp_attr>(), zeroed::<ibv_qp_init_attr>()) };
         let mask = ibv_qp_attr_mask::IBV_QP_STATE.0 as i32;
@@ -148,7 +146,7 @@ impl DeviceQueuePair {
         result != 0 || state.qp_state == ibv_qp_state::IBV_QPS_ERR
     }
 
-    /// From here on nothing begins; what is outstanding is flushed.
+    /// Moves the queue pair to the error state: no new work starts, and outstanding requests are flushed.
     pub(super) fn fail(&self) {
         let handle = self.0.read();
         let Some(handle) = handle.as_ref() else { return };
@@ -156,12 +154,12 @@ impl DeviceQueuePair {
         unsafe { enter_error(handle.pair) }
     }
 
-    /// Of what it sends.
+    /// Returns the traffic class of outgoing packets.
     #[cfg(test)]
     pub(super) fn traffic_class(&self) -> u8 {
         let handle = self.0.read();
         let pair = handle.as_ref().unwrap().pair;
-        // SAFETY: plain structures of numbers, for the library to fill in.
+        // SAFETY: plain structs, for which all zeros is valid; the library fills them in.
         let (mut state, mut init_attributes) =
             unsafe { (zeroed::<ibv_qp_attr>(), zeroed::<ibv_qp_init_attr>()) };
         let mask = ibv_qp_attr_mask::IBV_QP_AV.0 as i32;
@@ -171,33 +169,33 @@ impl DeviceQueuePair {
         state.ah_attr.grh.traffic_class
     }
 
-    /// When it returns, the device touches nothing for it any more. A second time does nothing.
+    /// Destroys the queue pair; idempotent. After this returns, the device accesses no memory on its behalf.
     pub(super) fn destroy(&self) {
         if let Some(handle) = self.0.write().take() {
-            // SAFETY: the id lives, and its queue pair is destroyed only here.
+            // SAFETY: the id is live, and its queue pair is destroyed only here.
             unsafe { rdma_destroy_qp(handle.id.as_ptr()) }
         }
     }
 }
 
-/// Posts requests in order. The error tells how many were posted.
+/// Posts requests in order. On failure, returns the number that were posted.
 ///
 /// # Safety
-/// The queue pair lives, and so does the memory that the requests name, until they have completed or it is destroyed.
+/// The queue pair must be live. The memory that the requests refer to must stay valid until they complete or the queue pair is destroyed.
 pub(super) unsafe fn post(pair: NonNull<ibv_qp>, requests: &[WorkRequest]) -> Result<(), usize> {
     let mut sges: Vec<ibv_sge> = requests.iter().map(sge).collect();
     let mut chain: Vec<ibv_send_wr> = Vec::with_capacity(requests.len());
     for (request, entry) in requests.iter().zip(&mut sges) {
-        // SAFETY: the binding's window and region live until the request is settled (`window`).
+        // SAFETY: a binding's window and region stay alive until the request is executed, flushed or cancelled (see `window`).
         chain.push(unsafe { encode(request, entry) });
     }
     let first = chain.as_mut_ptr();
     for i in 1..chain.len() {
-        // SAFETY: both are inside the vector, which does not grow any more.
+        // SAFETY: both elements are within the vector, which no longer grows.
         unsafe { (*first.add(i - 1)).next = first.add(i) };
     }
     let mut bad = null_mut();
-    // SAFETY: a live queue pair and a well-formed chain, of memory that the caller vouches for.
+    // SAFETY: a live queue pair and a well-formed chain; the caller guarantees that the memory is valid.
     let code = unsafe { ibv_post_send(pair.as_ptr(), first, &raw mut bad) };
     if code == 0 {
         return Ok(());
@@ -207,12 +205,12 @@ pub(super) unsafe fn post(pair: NonNull<ibv_qp>, requests: &[WorkRequest]) -> Re
     Err(if bad.is_null() { 0 } else { unsafe { bad.offset_from(first) }.max(0) as usize })
 }
 
-/// From here on nothing begins; what is outstanding is flushed.
+/// Moves the queue pair to the error state: no new work starts, and outstanding requests are flushed.
 ///
 /// # Safety
-/// The queue pair lives.
+/// The queue pair must be live.
 pub(super) unsafe fn enter_error(pair: NonNull<ibv_qp>) {
-    // SAFETY: a plain structure of numbers.
+    // SAFETY: a plain struct of integers.
     let mut state = unsafe { zeroed::<ibv_qp_attr>() };
     state.qp_state = ibv_qp_state::IBV_QPS_ERR;
     let mask = ibv_qp_attr_mask::IBV_QP_STATE.0 as i32;
@@ -235,9 +233,9 @@ fn sge(request: &WorkRequest) -> ibv_sge {
 }
 
 /// # Safety
-/// What a binding names is alive.
+/// For a bind request, the window and region must be live.
 unsafe fn encode(request: &WorkRequest, sge: &mut ibv_sge) -> ibv_send_wr {
-    // SAFETY: a plain structure of numbers, pointers and unions of them; zero is a valid value of each.
+    // SAFETY: a plain struct of integers, pointers and unions of them, for which all zeros is valid.
     let mut encoded = unsafe { zeroed::<ibv_send_wr>() };
     encoded.wr_id = request.id;
     let mut flags = ibv_send_flags(0);

@@ -1,9 +1,9 @@
-//! Return codes of libibverbs and librdmacm as errors.
+//! Conversion of libibverbs and librdmacm return codes to `io::Error`.
 
 use std::ffi::c_int;
 use std::io;
 
-/// The error that a function which returns it (as `ibv_*` do) or -1 and `errno` (as `rdma_*` do) has met.
+/// Handles both conventions: `ibv_*` functions return the error number, while `rdma_*` functions return -1 and set `errno`.
 pub(super) fn check(code: c_int) -> io::Result<()> {
     match code {
         0 => Ok(()),

@@ -1,4 +1,4 @@
-//! Making a connection: by connection management, then the proof of the cluster key over the new queue pair, and what both ends want.
+//! Connection setup: connects through the connection manager, authenticates with the cluster key over the new queue pair, and exchanges `Setup` messages.
 
 use super::cm::{Cm, Event};
 use super::context::OpenDevice;
@@ -19,11 +19,11 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::sleep;
 
-/// How often a listener without a device looks for one.
+/// Interval at which a listener whose device was removed tries to bind again.
 const RELISTEN_INTERVAL: Duration = Duration::from_secs(1);
 const GREETING: Greeting = Greeting { receives: DATA_RECEIVES as u16 };
 
-/// A connection that is not handed out yet; dropping it hangs up.
+/// A connection whose setup is not finished. Dropping it closes the connection.
 pub(crate) struct PendingConnection {
     link: Option<Arc<VerbsLink>>,
     stream: MessageStream,
@@ -34,14 +34,14 @@ impl PendingConnection {
         Self { stream: MessageStream::new(link.clone()), link: Some(link) }
     }
 
-    /// The peer's set-up has come: from here on it is a connection like any other.
+    /// Completes the setup after the peer's `Setup` has arrived, and returns the established link.
     fn finish(
         mut self,
         peer_private_data: Vec<u8>,
         protection: Protection,
     ) -> Result<Arc<VerbsLink>, ConnectError> {
         let link = self.link.take().ok_or(ConnectError::Timeout)?;
-        // Nobody else sets them.
+        // These cannot fail: the cells are set only here.
         let _ = (link.pair.peer_private_data.set(peer_private_data), link.pair.protection.set(protection));
         Ok(link)
     }
@@ -55,7 +55,7 @@ impl Drop for PendingConnection {
     }
 }
 
-/// The queue pair of an id, with receives and nothing else.
+/// Creates the queue pair for a connection manager id, and posts its receives.
 fn create_link(
     local: &LocalEnd,
     devices: &Devices,
@@ -103,17 +103,17 @@ pub(crate) async fn connect(
     pending.finish(response.private_data, protection)
 }
 
-/// Listens until it is dropped.
+/// Listens for RDMA connections until dropped.
 pub(crate) struct VerbsListener {
     devices: Arc<Devices>,
-    /// None while there is no device.
+    /// `None` while the device is missing.
     cm: Option<Cm>,
     address: SocketAddr,
     backlog: usize,
 }
 
 impl VerbsListener {
-    /// Registers the pool with the address's device first: peers wait meanwhile for nothing.
+    /// Registers the pool with the address's device before listening, so that no peer has to wait for the registration.
     pub(crate) fn bind(devices: Arc<Devices>, at: SocketAddr, backlog: usize) -> io::Result<Self> {
         let cm = Cm::create()?;
         cm.bind(at)?;
@@ -130,7 +130,7 @@ impl VerbsListener {
         self.address
     }
 
-    /// The next request for a connection.
+    /// Waits for the next connection request.
     pub(crate) async fn accept(&mut self) -> io::Result<ConnectRequest> {
         loop {
             let Some(cm) = &self.cm else {
@@ -138,7 +138,7 @@ impl VerbsListener {
                 continue;
             };
             match cm.next_event().await? {
-                // Moved to a channel of its own here, where the listener's still exists.
+                // Migrate the id to its own event channel now, while the listener's channel still exists.
                 Event::Request(id, Some(greeting)) => match Cm::from_request(id) {
                     Ok(cm) => return Ok(ConnectRequest { cm, greeting }),
                     Err(error) => tracing::warn!(%error, "failed to accept an RDMA connection request"),
@@ -156,10 +156,10 @@ impl VerbsListener {
         }
     }
 
-    /// A card that recovers from an error, or is reconfigured, takes its device away and brings another.
+    /// Tries to bind again. A NIC that recovers from an error or is reconfigured removes its device and adds a new one.
     async fn relisten(&mut self) {
         sleep(RELISTEN_INTERVAL).await;
-        // The library looks for devices, and closes what is gone: Soft-RoCE brings no other before.
+        // Make the library rescan devices and close the removed ones. Until then, Soft-RoCE cannot add a new device.
         drop(OpenDevice::all());
         match Self::bind(self.devices.clone(), self.address, self.backlog) {
             Ok(listener) => {
@@ -173,13 +173,13 @@ impl VerbsListener {
     }
 }
 
-/// A peer that asked for a connection. Dropping it says no.
+/// An incoming connection request. Dropping it rejects the request.
 pub(crate) struct ConnectRequest {
     cm: Cm,
     greeting: Greeting,
 }
 
-/// Takes the connection, and lets its peer prove the key and say what it wants.
+/// Accepts the connection, authenticates the peer with the cluster key, and reads its `Setup`.
 pub(crate) async fn handshake(
     local: &LocalEnd,
     devices: &Devices,
@@ -223,7 +223,7 @@ pub(crate) async fn accept(
     pending.finish(request.private_data, protection)
 }
 
-/// Sends the acceptor's answer.
+/// Sends the acceptor's `Setup` response.
 pub(crate) async fn write_setup(
     pending: &mut PendingConnection,
     setup: &Setup,

@@ -1,4 +1,4 @@
-//! The messages of a fresh connection as a stream of bytes, for the handshake and the set-up and nothing else.
+//! Presents a new connection's messages as a byte stream. Used only for the handshake and setup.
 
 use super::link::VerbsLink;
 use crate::ConnectionError;
@@ -18,7 +18,7 @@ type ReceiveFuture = Pin<Box<dyn Future<Output = Result<Received, ConnectionErro
 
 pub(super) struct MessageStream {
     link: Arc<VerbsLink>,
-    /// What of the last message was not read yet.
+    /// The unread part of the last message.
     rest: Bytes,
     receiving: Option<ReceiveFuture>,
 }
@@ -45,7 +45,7 @@ impl AsyncRead for MessageStream {
             match received {
                 Ok(Received::Message(message)) => self.rest = message,
                 Ok(Received::Immediate { .. }) => return Poll::Ready(Err(io::ErrorKind::InvalidData.into())),
-                // The end of the stream.
+                // Report a closed connection as end of stream.
                 Err(_) => return Poll::Ready(Ok(())),
             }
         }
@@ -60,7 +60,7 @@ impl AsyncWrite for MessageStream {
     fn poll_write(self: Pin<&mut Self>, _: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         let bytes = bytes.get(..MESSAGE_BYTES_MAX).unwrap_or(bytes);
         let broken = |_| io::Error::from(io::ErrorKind::BrokenPipe);
-        // A set-up is a handful of messages: it never fills the send queue.
+        // Setup takes only a few messages, so it never fills the send queue.
         if !self.link.pair.sends.try_reserve(1).map_err(broken)? {
             return Poll::Ready(Err(io::ErrorKind::QuotaExceeded.into()));
         }

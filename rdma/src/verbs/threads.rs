@@ -1,6 +1,6 @@
-//! Threads on a card's own NUMA node, which take its completions: what the card has just written is in that node's caches.
+//! Threads that poll a NIC's completions on its own NUMA node, whose caches hold the data that the NIC has just written.
 //!
-//! There are some for each node that has a card in use, for as long as the process lives; none where the process may run on one node only.
+//! Each NUMA node with a NIC in use gets a runtime for the lifetime of the process. None is created if the process may run on only one node.
 
 use crate::numa::Numa;
 use parking_lot::Mutex;
@@ -9,12 +9,11 @@ use std::collections::BTreeMap;
 use std::io;
 use tokio::runtime::{Builder, Handle, Runtime};
 
-/// Of one node.
 const THREADS_MAX: usize = 8;
 
 static RUNTIMES: Mutex<BTreeMap<usize, Runtime>> = Mutex::new(BTreeMap::new());
 
-/// What runs the tasks that serve a card in this node: the caller's runtime, where there is nothing to choose.
+/// Returns the runtime for tasks that serve a NIC on this NUMA node, or the caller's runtime if the node is unknown or the only one.
 pub(super) fn runtime_near(node: Option<usize>) -> io::Result<Handle> {
     let current = || Handle::try_current().map_err(io::Error::other);
     let processors = node.and_then(|node| Some((node, Numa::for_process().processors_of(node)?)));

@@ -5,7 +5,6 @@ use aws_lc_rs::error::Unspecified;
 use aws_lc_rs::hkdf::{HKDF_SHA256, KeyType, Prk};
 use std::sync::Arc;
 
-/// A secret of two ends.
 pub(crate) struct Agreed(pub(super) Prk);
 
 impl Agreed {
@@ -28,17 +27,17 @@ impl KeyType for Bytes32 {
     }
 }
 
-/// A key encrypts so many.
+/// Number of records after which the key is rotated.
 pub(super) const RECORDS_PER_KEY: u64 = 1 << 20;
 
-/// The key of one direction, and of which record it is next.
+/// The current key and next record number of one direction.
 pub(crate) struct RecordKeys {
     secret: Prk,
     key: Arc<LessSafeKey>,
     pub(super) number: u64,
 }
 
-#[allow(clippy::expect_used)] // All lengths are constants, or of what was made here.
+#[allow(clippy::expect_used)] // All lengths are constants or come from values created here.
 impl RecordKeys {
     pub(crate) fn new(secret: Prk) -> Self {
         Self { key: Self::key(&secret), secret, number: 0 }
@@ -50,7 +49,7 @@ impl RecordKeys {
         Arc::new(LessSafeKey::new(UnboundKey::from(key)))
     }
 
-    /// Of the next record. Each number is given once, and 2^64 of them do not end.
+    /// Returns the key and nonce for the next record. Each number is used once; the 64-bit counter cannot wrap in practice.
     pub(crate) fn next(&mut self) -> (&Arc<LessSafeKey>, Nonce) {
         if self.number > 0 && self.number.is_multiple_of(RECORDS_PER_KEY) {
             let advance_epoch = self.secret.expand(&[b"next"], HKDF_SHA256);

@@ -18,32 +18,32 @@ use tenfour_types::WireEncryption;
 use thiserror::Error;
 use tokio::net::TcpStream;
 
-/// How what goes over a connection is protected from others on its way.
+/// The encryption state of a connection.
 #[derive(Default)]
 pub(crate) struct Protection {
-    /// That of an encrypted one.
+    /// The channel binding, if the connection is encrypted.
     pub(crate) binding: Option<[u8; 32]>,
-    /// This end wanted to encrypt.
+    /// Whether this end wanted encryption.
     pub(crate) is_preferred: bool,
-    /// Where the peer reaches into memory, and not a stream is encrypted.
+    /// Set for encrypted connections with direct memory access, which encrypt payloads rather than a stream.
     pub(crate) payloads: Option<PayloadCipher>,
 }
 
-/// What one end of a connection can and wants.
+/// One end's support and preference for encryption.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub enum EncryptionOffer {
-    /// Plain text only: it was told to, or knows nothing else.
+    /// Plain text only: encryption is disabled or not supported.
     #[default]
     PlainText,
-    /// It encrypts if the other end wants that.
+    /// Encrypts if the peer prefers or requires it.
     Supported,
-    /// It wants to encrypt.
+    /// Encrypts if the peer supports it.
     Preferred,
-    /// It speaks with nobody in plain text.
+    /// Rejects plain-text connections.
     Required,
 }
 
-/// One end demands what the other does not offer.
+/// One end requires encryption, but the other does not support it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 #[error("{}", Self::TEXT)]
 pub struct PlainTextRejected;
@@ -53,7 +53,7 @@ impl PlainTextRejected {
 }
 
 impl EncryptionOffer {
-    /// That of this end. A stream between two processes of one host is not wanted to be encrypted, unless always.
+    /// Returns the local offer for a TCP stream. `Auto` prefers encryption only if the peer is on another host.
     pub fn for_stream(stream: &TcpStream, encryption: WireEncryption) -> io::Result<Self> {
         Ok(match encryption {
             WireEncryption::Never => Self::PlainText,
@@ -65,7 +65,7 @@ impl EncryptionOffer {
         })
     }
 
-    /// That of this end where the peer reaches into memory: it costs what such connections are for.
+    /// Returns the local offer for a connection with direct memory access. `Auto` does not prefer encryption, which would cost such connections their speed advantage.
     pub(crate) fn for_payloads(encryption: WireEncryption) -> Self {
         match encryption {
             WireEncryption::Never => Self::PlainText,
@@ -74,7 +74,7 @@ impl EncryptionOffer {
         }
     }
 
-    /// Whether both ends encrypt: the same at both.
+    /// Returns whether the connection is encrypted. Symmetric, so both ends get the same result.
     pub fn negotiate(self, theirs: Self) -> Result<bool, PlainTextRejected> {
         match (self.min(theirs), self.max(theirs)) {
             (Self::PlainText, Self::Required) => Err(PlainTextRejected),
@@ -82,12 +82,12 @@ impl EncryptionOffer {
         }
     }
 
-    /// On the wire. Older versions write a zero, and look at nothing.
+    /// Returns the wire encoding. Older versions send zero and ignore the field.
     pub fn code(self) -> u8 {
         self as u8
     }
 
-    /// The one with this code; no other is known.
+    /// Decodes an offer. Unknown codes are treated as `Required`.
     pub fn from_code(code: u8) -> Self {
         match code {
             0 => Self::PlainText,
@@ -98,7 +98,7 @@ impl EncryptionOffer {
     }
 }
 
-/// Over the loopback device, or from one of a host's addresses to the same.
+/// Returns whether the peer has a loopback address or the same address as this end.
 fn is_same_host(local: IpAddr, peer: IpAddr) -> bool {
     let (local, peer) = (local.to_canonical(), peer.to_canonical());
     local == peer || peer.is_loopback()
@@ -140,7 +140,7 @@ mod tests {
         }
     }
 
-    /// An address of another host, as a stream between namespaces has it, cannot be had here: what decides is compared alone.
+    /// Tests the address comparison directly, since a stream from another host would need network namespaces.
     #[test]
     fn same_host_is_detected_by_address() {
         let same_host = |local: &str, peer: &str| is_same_host(local.parse().unwrap(), peer.parse().unwrap());

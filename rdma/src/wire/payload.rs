@@ -1,15 +1,13 @@
-//! Encryption where a peer reaches into memory: over `shm` and `verbs`, for connections whose users know of it.
+//! Payload encryption for connections with direct memory access (`shm` and `verbs`) whose users support it.
 //!
-//! Bytes are encrypted in the sender's memory before a WRITE, and decrypted by whoever seals the grant. The tag, which has no place in that
-//! memory, comes in a message behind the WRITE:
+//! Data is encrypted in the sender's memory before a WRITE, and decrypted when the receiver seals the grant. That memory has no space for the tag, so it follows the WRITE in a message:
 //!
 //! ```text
 //! 0 what: 0 a message   1 a WRITE, and a message   2 a WRITE with immediate data   3 a WRITE
 //! 1 of a WRITE: key (8), address (8), bytes (4), tag (16)      then the message, or the immediate data (4)
 //! ```
 //!
-//! That is sealed as a whole, its tag (16) behind it. Messages and WRITEs are numbered apart, each with the keys of a [`RecordKeys`].
-//! So a WRITE has to be of memory that nobody else holds, no byte is written twice, and nothing is granted for reading.
+//! The whole message is encrypted and followed by its own tag (16 bytes). Messages and WRITEs are numbered separately, each with its own [`RecordKeys`]. As a consequence, the source of a WRITE must be exclusively owned, no byte may be written twice, and read grants are not supported.
 
 use super::keys::{Agreed, RecordKeys};
 use aws_lc_rs::aead::{Aad, LessSafeKey, Nonce};
@@ -19,10 +17,10 @@ use std::sync::Arc;
 
 const TAG_BYTES: usize = 16;
 const WRITE_NOTICE_BYTES: usize = 36;
-/// What a message grows by at most.
+/// Maximum number of bytes that encryption adds to a message.
 pub(crate) const OVERHEAD_BYTES: usize = 1 + WRITE_NOTICE_BYTES + 4 + TAG_BYTES;
 
-/// A WRITE, as its sender tells of it.
+/// The sender's description of an encrypted WRITE.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct WriteNotice {
     pub(crate) key: u64,
@@ -49,7 +47,6 @@ impl WriteNotice {
     }
 }
 
-/// What a message says.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum MessageBody {
     Message(Vec<u8>),
@@ -57,9 +54,9 @@ pub(crate) enum MessageBody {
     Empty,
 }
 
-/// What was written, and waits to be decrypted.
+/// A received WRITE that has not been decrypted yet.
 pub(crate) struct EncryptedWrite {
-    /// Of the grant's range.
+    /// Offset within the grant's range.
     pub(crate) offset: usize,
     bytes: usize,
     tag: [u8; TAG_BYTES],
@@ -72,7 +69,7 @@ impl EncryptedWrite {
         self.bytes
     }
 
-    /// Decrypts it in place; what is not what the peer wrote becomes zeroes, and false is returned.
+    /// Decrypts the data in place. If authentication fails, zeroes it and returns false.
     pub(crate) fn open(self, range: &mut [u8]) -> bool {
         let Some(written) = range.get_mut(self.offset..).and_then(|rest| rest.get_mut(..self.bytes)) else {
             return false;
@@ -86,25 +83,24 @@ impl EncryptedWrite {
     }
 }
 
-/// The keys of one direction.
 struct Direction {
     messages: RecordKeys,
     written: RecordKeys,
-    /// Something came that the peer did not say: nothing is believed any more.
+    /// Set after an invalid message. All later messages are rejected.
     is_broken: bool,
 }
 
-/// Both directions of a connection.
+/// The payload encryption state for both directions of a connection.
 pub(crate) struct PayloadCipher {
     outgoing: Mutex<Direction>,
     incoming: Mutex<Direction>,
 }
 
-/// Encrypts what one chain of operations says. While it is there, nobody else does: so numbers are given in the order of posting.
+/// Encrypts one chain of operations. Holds the lock on the outgoing keys, so that nonces are assigned in posting order.
 pub(crate) struct SealGuard<'a>(parking_lot::MutexGuard<'a, Direction>);
 
 impl PayloadCipher {
-    /// For a connection whose peer reaches into memory.
+    /// Returns the cipher and channel binding for a connection with direct memory access (`shm` or `verbs`).
     pub(crate) fn derive(secret: &Agreed, is_initiator: bool) -> Result<Self, Unspecified> {
         let initiators = (secret.keys("initiator to acceptor")?, secret.keys("written by the initiator")?);
         let acceptors = (secret.keys("acceptor to initiator")?, secret.keys("written by the acceptor")?);
@@ -112,7 +108,7 @@ impl PayloadCipher {
         Ok(Self::new(ours, theirs))
     }
 
-    /// Of the keys for messages and for WRITEs, of what this end sends and of what it receives.
+    /// Takes the (message, WRITE) keys for the outgoing and for the incoming direction.
     pub(crate) fn new(ours: (RecordKeys, RecordKeys), theirs: (RecordKeys, RecordKeys)) -> Self {
         let direction = |(messages, written)| Mutex::new(Direction { messages, written, is_broken: false });
         Self { outgoing: direction(ours), incoming: direction(theirs) }
@@ -122,7 +118,7 @@ impl PayloadCipher {
         SealGuard(self.outgoing.lock())
     }
 
-    /// What the next message of the peer says, and the WRITE before it; `None` when it is not the next one.
+    /// Decrypts the peer's next message, and returns its body with the WRITE that it announces, if any. Returns `None` if the message is invalid or out of sequence.
     pub(crate) fn open(&self, message: &[u8]) -> Option<(Option<(WriteNotice, WriteKey)>, MessageBody)> {
         let mut incoming = self.incoming.lock();
         if incoming.is_broken {
@@ -134,7 +130,7 @@ impl PayloadCipher {
     }
 }
 
-/// Of a WRITE that the grant's table has yet to find.
+/// The key and nonce of a WRITE that has not been matched to its grant yet.
 pub(crate) struct WriteKey {
     key: Arc<LessSafeKey>,
     nonce: Nonce,
@@ -172,9 +168,9 @@ impl Direction {
     }
 }
 
-#[allow(clippy::expect_used)] // AES-GCM refuses only what is longer than any memory that can be granted.
+#[allow(clippy::expect_used)] // AES-GCM's length limit exceeds the size of any grant.
 impl SealGuard<'_> {
-    /// Encrypts what is about to be written there.
+    /// Encrypts in place the data of a WRITE to `key` and `address`.
     pub(crate) fn seal_write(&mut self, plain: &mut [u8], key: u64, address: u64) -> WriteNotice {
         let (cipher, nonce) = self.0.written.next();
         let sealed = cipher
@@ -185,7 +181,7 @@ impl SealGuard<'_> {
         WriteNotice { key, address, bytes: plain.len() as u32, tag }
     }
 
-    /// The message that tells of a WRITE, or says something, or both.
+    /// Builds an encrypted message that carries a WRITE notice, a body, or both.
     pub(crate) fn seal_message(&mut self, written: Option<&WriteNotice>, body: &MessageBody) -> Vec<u8> {
         let (kind, rest) = match (written, body) {
             (None, MessageBody::Message(message)) => (0, &message[..]),
@@ -236,7 +232,7 @@ mod tests {
         assert!(write_key.locate(4, &notice).open(&mut memory));
         assert_eq!(&memory, b"....a secret....");
         assert_eq!(receiver.open(&messages[1]).unwrap().1, MessageBody::Message(Vec::new()));
-        // The second WRITE was never made: what lies there is not what its tag is of.
+        // The second WRITE never happened, so the memory does not match its tag.
         let (write, body) = receiver.open(&messages[2]).unwrap();
         assert_eq!(body, MessageBody::Immediate(9));
         let (notice, write_key) = write.unwrap();
@@ -248,7 +244,7 @@ mod tests {
     }
 
     proptest! {
-        /// Who has the keys may say anything, and harms nobody.
+        /// A peer with the keys can send arbitrary plain text without causing harm.
         #[test]
         fn sealed_nonsense_is_refused_or_harmless(mut said in prop::collection::vec(any::<u8>(), 0..80), what in 0u8..6) {
             said.iter_mut().take(1).for_each(|first| *first = what);

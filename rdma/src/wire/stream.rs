@@ -49,7 +49,7 @@ enum Protocol<T, L> {
     Legacy(L),
 }
 
-/// Encrypts what one end sends.
+/// Encrypts outgoing records.
 pub struct Sealer(Protocol<tls::Sealer, record::Sealer>);
 
 impl Sealer {
@@ -68,7 +68,7 @@ impl Sealer {
     }
 }
 
-/// Decrypts what the other end sends.
+/// Decrypts incoming records.
 pub struct Opener(Protocol<tls::Opener, record::Opener>);
 
 impl Opener {

@@ -31,7 +31,7 @@ use zeroize::Zeroizing;
 
 const EXPORTER_LABEL: &[u8] = b"EXPORTER-tenfour-v1";
 const HEADER_BYTES: usize = 5;
-/// Longest plaintext of a record.
+/// Maximum plain-text length of a record.
 const PLAINTEXT_BYTES: usize = 16 << 10;
 /// Size of one read from the stream. rustls itself would read 4 KiB per system call.
 const RECEIVE_BYTES: usize = 8 * (PLAINTEXT_BYTES + 22);

@@ -1,4 +1,4 @@
-//! What every test of the fabric needs: two domains and connections between them, on a provider of choice.
+//! Shared fixtures for fabric tests: two domains and connections between them, on a chosen provider.
 
 use std::sync::OnceLock;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use tenfour_rdma::{
 use tenfour_types::{TimeScale, WireEncryption};
 use tokio::time::timeout;
 
-/// Runs each case once for each provider; another provider joins here.
+/// Runs each case once per provider. Add new providers here.
 macro_rules! on_every_provider {
     ($($case:ident),* $(,)?) => {
         mod shm {
@@ -27,7 +27,7 @@ macro_rules! on_every_provider {
                 crate::common::soon(crate::common::encrypted(super::$case(super::Provider::Tcp))).await;
             })*
         }
-        /// In a virtual machine that has a device: `tools/with-rxe -- target/release/deps/rdma-… --ignored verbs::`.
+        /// Run in a VM with an RDMA device: `tools/with-rxe -- target/release/deps/conformance-… --ignored`.
         #[cfg(feature = "verbs")]
         mod verbs {
             $(#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -39,11 +39,10 @@ macro_rules! on_every_provider {
 
 pub const POOL_BYTES: usize = 16 << 20;
 pub const LONG: Duration = Duration::from_secs(600);
-/// No step of a test takes longer, on a machine that is not emulated.
+/// Timeout for any test step, before scaling by `slowness`.
 const DEADLINE: Duration = Duration::from_secs(300);
 
-/// How many times slower than a real machine this one is taken to be: `TENFOUR_TEST_SLOWNESS`, or 8 in an emulated one. The times
-/// of the fabric are scaled by it too.
+/// Returns the machine's slowdown factor: `TENFOUR_TEST_SLOWNESS` if set, or 8 under emulation. Also scales the fabric's timeouts by it.
 pub fn slowness() -> u32 {
     static SLOWNESS: OnceLock<u32> = OnceLock::new();
     *SLOWNESS.get_or_init(|| {
@@ -59,22 +58,22 @@ pub fn slowness() -> u32 {
     })
 }
 
-/// A time, longer where the machine is slow.
+/// Scales a duration by `slowness`.
 pub fn scaled(time: Duration) -> Duration {
     time * slowness()
 }
 
-/// As many rounds of something that is repeated for good measure, or some where the machine is slow.
+/// Reduces a repetition count on slow machines.
 pub fn rounds(count: u32) -> u32 {
     (count / slowness()).clamp(2, count)
 }
 
 tokio::task_local! {
-    /// That of the domains which are opened by a case.
+    /// The encryption setting for domains that the current case opens.
     static ENCRYPTION: WireEncryption;
 }
 
-/// Runs a case whose connections are encrypted.
+/// Runs a case with encrypted connections.
 pub async fn encrypted<F: Future>(case: F) -> F::Output {
     ENCRYPTION.scope(WireEncryption::Always, case).await
 }
@@ -125,7 +124,7 @@ impl Fabric {
         Self { server, client, listener, dir }
     }
 
-    /// (client's end, server's end)
+    /// Returns the client's end and the server's end of a new connection.
     pub async fn connect(&mut self) -> (Connection, Connection) {
         let at = self.listener.local_endpoint();
         let accepted = async {
@@ -138,14 +137,14 @@ impl Fabric {
     }
 }
 
-/// Frozen memory of a domain that holds these bytes.
+/// Copies `bytes` into a frozen buffer from the domain's pool.
 pub fn frozen(domain: &Domain, bytes: &[u8]) -> Frozen {
     let mut buffer = domain.pool().try_lease(bytes.len()).unwrap();
     buffer.copy_from_slice(bytes);
     buffer.freeze()
 }
 
-/// Bytes that differ everywhere and between seeds.
+/// Returns pseudorandom bytes determined by `seed`.
 pub fn pattern(seed: u64, bytes: usize) -> Vec<u8> {
     let mut state = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
     let mut output = vec![0; bytes];
@@ -158,12 +157,12 @@ pub fn pattern(seed: u64, bytes: usize) -> Vec<u8> {
     output
 }
 
-/// Bounded in time.
+/// Awaits `future`, and panics if it exceeds the scaled `DEADLINE`.
 pub async fn soon<F: Future>(future: F) -> F::Output {
     timeout(scaled(DEADLINE), future).await.expect("test step timed out")
 }
 
-/// Until a condition holds.
+/// Polls until `condition` holds, and panics on timeout.
 pub async fn eventually(description: &str, mut condition: impl FnMut() -> bool) {
     for _ in 0..1500 * slowness() {
         if condition() {

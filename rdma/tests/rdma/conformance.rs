@@ -1,6 +1,6 @@
-//! What every provider does, told once: the operations that succeed.
+//! Conformance tests that every provider must pass: successful operations.
 //!
-//! A provider joins in `on_every_provider!`; the refusals are in `conformance_refusals.rs`.
+//! Providers are listed in `on_every_provider!`. Rejected operations are tested in `conformance_refusals.rs`.
 
 use crate::common::{self, Fabric, LONG, frozen, pattern, rounds, slowness, soon};
 use bytes::Bytes;
@@ -76,7 +76,7 @@ async fn a_read_fetches_exactly_what_was_granted(provider: Provider) {
     let part = grant.remote().sub(17, 3).unwrap();
     let got = client.read(got, part).await.unwrap();
     assert_eq!(&got[..3], &data[117..120]);
-    // The memory comes back once the grant is gone and no READ can touch it.
+    // The memory returns to the pool once the grant is revoked and no READ can access it.
     grant.revoke();
     let pool = fabric.server.pool().clone();
     common::eventually("the granted memory returns", || pool.free_bytes() == pool.capacity_bytes()).await;
@@ -103,7 +103,7 @@ async fn messages_arrive_whole_and_in_order(provider: Provider) {
         (0..rounds(300) as usize).map(|i| (i * 7919) % 16_385).chain([16_384, 0, 1]).collect();
     let send = async {
         for (i, bytes) in lengths.iter().enumerate() {
-            // Awaiting only now and then keeps many in flight.
+            // Await only occasionally, to keep many sends in flight.
             let posted = client.post_send(pattern(i as u64, *bytes).into()).await.unwrap();
             if i % 50 == 0 {
                 posted.await.unwrap();
@@ -134,7 +134,7 @@ async fn a_write_is_placed_before_the_message_after_it(provider: Provider) {
     }
 }
 
-/// Writes, reads and messages, all of them in flight at once, from both ends.
+/// Both ends have writes, reads and messages in flight at the same time.
 async fn sixty_four_operations_are_outstanding_in_both_directions(provider: Provider) {
     let mut fabric = Fabric::new(provider).await;
     let (client, server) = fabric.connect().await;
@@ -277,7 +277,7 @@ async fn a_cancelled_wait_cancels_nothing(provider: Provider) {
         let posted =
             client.post_write(frozen(&fabric.client, &data), grant.remote(), Some(round)).await.unwrap();
         drop(posted);
-        // Scribbling over what is free shows whether the operation still owns its own.
+        // Overwrite free memory, to detect an operation that released its buffer too early.
         if let Some(mut free) = fabric.client.pool().try_lease(1 << 20) {
             free.fill(0xdd);
         }
@@ -327,7 +327,7 @@ async fn sealed_grant_returns_its_buffer(provider: Provider) {
     assert_eq!(rejected, Err(OperationError::RemoteAccess));
 }
 
-/// Twenty times the pool (less on a slow machine) goes through it, with nobody awaiting a completion and no message coming back.
+/// Writes twenty times the pool's capacity (less on slow machines), without awaiting completions or receiving any message.
 async fn pool_pressure_reclaims_completed_operations(provider: Provider) {
     let mut fabric = Fabric::new(provider).await;
     let (client, server) = fabric.connect().await;
@@ -345,7 +345,7 @@ async fn pool_pressure_reclaims_completed_operations(provider: Provider) {
     assert!(grant.seal().await.iter().all(|byte| *byte == last as u8));
 }
 
-/// Not as long as pages, and nowhere near the beginning of one.
+/// Deliberately not a multiple of the page size.
 const ODD_BYTES: usize = 100_003;
 
 async fn caller_memory_is_accessed_in_place(provider: Provider) {
@@ -422,11 +422,11 @@ async fn caller_memory_is_held_until_grants_end(provider: Provider) {
             posted.await.unwrap();
             assert!(held(ODD_BYTES));
         }
-        // Whether the WRITE was through before or is cut off, the memory goes when nothing can touch it any more.
+        // Whether the WRITE completed or was cut off, the memory is released once nothing can access it.
         drop(grant);
         common::eventually("the memory is let go", || held(0)).await;
     }
-    // One that is refused comes back at once.
+    // A rejected grant returns its buffer immediately.
     let (_client, server) = fabric.connect().await;
     let buffer = pool.adopt_bytes(vec![4; 10].into_boxed_slice());
     let rejected = server.grant_write(buffer, 5..11, LONG).unwrap_err();

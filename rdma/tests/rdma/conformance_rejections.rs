@@ -1,4 +1,4 @@
-//! What every provider refuses, and what becomes of both ends then.
+//! Conformance tests for operations that every provider must reject, and for the resulting state of both ends.
 
 use crate::common::{Fabric, LONG, endpoint, eventually, frozen, open, pattern, rounds, scaled, tunables};
 use bytes::Bytes;
@@ -28,7 +28,7 @@ on_every_provider!(
 
 const GRANTED: std::ops::Range<usize> = 4096..8192;
 
-/// The responder's memory: a grant in the middle of a buffer.
+/// Both ends of one connection.
 struct ConnectedPair {
     client: Connection,
     server: Connection,
@@ -40,7 +40,7 @@ impl ConnectedPair {
         Self { client, server }
     }
 
-    /// Both ends are in the error state, and stay there.
+    /// Asserts that both ends are permanently in the error state after a remote access error.
     async fn assert_failed(&self, fabric: &Fabric) {
         self.client.closed().await;
         self.server.closed().await;
@@ -128,7 +128,7 @@ async fn caller_memory_grants_are_equally_strict(provider: Provider) {
         victim.assert_failed(&fabric).await;
         assert!(grant.seal().await.into_buffer().iter().all(|byte| *byte == 0xee), "WRITE with {label}");
     }
-    // After its end, and the wrong way round.
+    // A READ of a write grant, and a WRITE after the grant has ended.
     let victim = ConnectedPair::new(&mut fabric).await;
     let buffer = pool.adopt_bytes(vec![0xee; 4096].into_boxed_slice());
     let grant = victim.server.grant_write(buffer, 0..4096, LONG).unwrap();
@@ -198,7 +198,7 @@ async fn key_is_invalid_on_another_connection(provider: Provider) {
     let rejected = other.client.write(frozen(&fabric.client, &[1; 4096]), grant.remote(), None).await;
     assert_eq!(rejected, Err(OperationError::RemoteAccess));
     other.assert_failed(&fabric).await;
-    // The granted connection lives on.
+    // The connection that owns the grant is unaffected.
     owner.client.write(frozen(&fabric.client, &[7; 4096]), grant.remote(), None).await.unwrap();
     assert_eq!(&grant.seal().await[..], &[7; 4096]);
 }
@@ -207,7 +207,7 @@ async fn random_keys_are_rejected(provider: Provider) {
     let mut fabric = Fabric::new(provider).await;
     let source = frozen(&fabric.client, &[1; 64]);
     let mut accepted = 0;
-    // A device checks 32 bits of a key, and a connection to it costs more.
+    // A device checks only 32 bits of a key, and its connections take longer to set up.
     let (tries, mask) =
         if provider == Provider::Verbs { (500, u64::from(u32::MAX)) } else { (10_000, u64::MAX) };
     for _ in 0..tries {
@@ -245,7 +245,7 @@ async fn outstanding_operations_are_flushed_in_order(provider: Provider) {
         assert_eq!(completion.await, expected, "operation {i}");
     }
     victim.assert_failed(&fabric).await;
-    // A chain of which the first fails reports it once.
+    // A chain whose first operation fails reports the error once.
     let victim = ConnectedPair::new(&mut fabric).await;
     let invalid = Remote { key: 1, ..grant.remote() };
     let message = Bytes::from_static(b"never");
@@ -264,7 +264,7 @@ async fn outstanding_operations_are_flushed_in_order(provider: Provider) {
     panic!("an operation still owns the source");
 }
 
-/// Grants are dropped at random moments under a storm of writes; whoever leases their memory next sees only its own bytes.
+/// Grants are dropped at varying moments during a burst of writes. The next holder of their memory must see only its own bytes.
 async fn memory_of_a_dropped_grant_is_never_written_after_its_reuse(provider: Provider) {
     let mut fabric = Fabric::new(provider).await;
     let source = frozen(&fabric.client, &[0xbb; 256 << 10]);
@@ -280,7 +280,7 @@ async fn memory_of_a_dropped_grant_is_never_written_after_its_reuse(provider: Pr
         }
         let storm = tokio::spawn(async move {
             for completion in posted.into_iter().flatten() {
-                // Refused or flushed from the drop on.
+                // Writes are rejected or flushed once the grant is dropped.
                 let _ = completion.await;
             }
         });
@@ -347,17 +347,17 @@ async fn stalled_receiver_reports_not_ready(provider: Provider) {
             assert!(sent < 10_000, "the receive queue should be bounded");
         };
         assert_eq!(error, OperationError::ReceiverNotReady);
-        // Whichever end gave up, the other learns of it from a message.
+        // Whichever end times out notifies the other with a message.
         server.closed().await;
         assert_eq!(server.error(), Some(ConnectionError::Rejected(OperationError::ReceiverNotReady)));
-        // What had arrived is still there.
+        // Messages that arrived before the failure can still be received.
         for i in 0..sent {
             assert_eq!(server.recv().await, Ok(Received::Message(i.to_le_bytes().to_vec().into())));
         }
         assert!(server.recv().await.is_err());
     }
 
-    // A receiver that is only late is waited for.
+    // A receiver that is merely slow causes no error.
     let (client, server) = fabric.connect().await;
     let late = async {
         tokio::time::sleep(scaled(Duration::from_millis(25))).await;
@@ -412,7 +412,7 @@ async fn other_cluster_is_rejected(provider: Provider) {
         assert!(matches!(rejected, ConnectError::Handshake(HandshakeError::WrongKey)), "{rejected}");
         assert!(!rejected.is_retryable());
     }
-    // Nothing of the stranger reaches `accept`: the next to come out is ours.
+    // The other cluster's attempts never reach `accept`, so the next connection is ours.
     let (client, _server) = fabric.connect().await;
     client.send(Bytes::from_static(b"ours")).await.unwrap();
 }
@@ -433,11 +433,11 @@ async fn connections_can_be_rejected_or_time_out(provider: Provider) {
     let rejected = fabric.client.connect(&at, options).await;
     assert!(matches!(rejected, Err(ConnectError::PrivateDataTooLong)));
 
-    // Nobody takes the connection up.
+    // The listener does not accept the connection.
     let options = ConnectOptions { deadline: Duration::from_millis(50), ..Default::default() };
     let rejected = fabric.client.connect(&at, options).await;
     assert!(matches!(rejected, Err(ConnectError::Timeout)));
-    // It waits in the queue still, if it got that far, and its peer is gone.
+    // The timed-out request may still be in the accept queue; discard it.
     if let Ok(late) = tokio::time::timeout(scaled(Duration::from_secs(1)), fabric.listener.accept()).await {
         drop(late.unwrap().accept(Vec::new()).await);
     }
@@ -451,7 +451,7 @@ async fn connections_can_be_rejected_or_time_out(provider: Provider) {
     assert!(matches!(rejected, Err(ConnectError::WrongProvider { .. })));
     assert!(matches!(fabric.server.listen(&elsewhere).await, Err(ListenError::WrongProvider { .. })));
 
-    // Whoever listens keeps the place; whoever has gone leaves it.
+    // An endpoint is in use while its listener exists, and free after it is dropped.
     let second = fabric.server.listen(&at).await;
     assert!(matches!(second, Err(ListenError::InUse { .. })), "{second:?}");
     let Fabric { listener, server, client, dir: _dir, .. } = fabric;
@@ -489,7 +489,7 @@ async fn idle_unauthenticated_peers_block_nobody(provider: Provider) {
             tenfour_rdma::Endpoint::Tcp(address) => {
                 silent.push(Box::new(std::net::TcpStream::connect(address).unwrap()));
             }
-            // Connection management has no connection without a word: these say the wrong one.
+            // The connection manager allows no silent connection, so use peers with the wrong key instead.
             _ => {
                 let other_cluster = open(provider, &ClusterKey::generate(), "stranger", tunables());
                 let at = at.clone();
@@ -504,7 +504,7 @@ async fn idle_unauthenticated_peers_block_nobody(provider: Provider) {
     drop(silent);
 }
 
-/// Files and mappings are counted in `processes.rs`.
+/// Checks pool memory only. File descriptors and mappings are counted in `processes.rs`.
 async fn connections_leak_nothing(provider: Provider) {
     let mut fabric = Fabric::new(provider).await;
     let data = pattern(5, 10_000);

@@ -1,4 +1,4 @@
-//! What connections over an RDMA device ask of the machine, and what becomes of a listener whose device is taken away.
+//! Tests of the host resources that verbs connections use, of multiple devices, and of device removal under a listener.
 
 mod verbs {
     use crate::common::{Fabric, LONG, frozen, open, pattern, soon, tunables};
@@ -6,7 +6,7 @@ mod verbs {
     use std::time::Duration;
     use tenfour_rdma::{ClusterKey, ConnectOptions, Endpoint, ListenEndpoint, Provider};
 
-    /// Descriptors of completion channels, and of the one device that is open anyway.
+    /// Counts the file descriptors of completion channels, plus that of the one open device.
     fn channels() -> usize {
         let files = std::fs::read_dir("/proc/self/fd").unwrap().flatten();
         let links = files.filter_map(|file| std::fs::read_link(file.path()).ok());
@@ -32,7 +32,7 @@ mod verbs {
         assert!(Command::new("sh").args(["-ec", line]).status().unwrap().success(), "{line}");
     }
 
-    /// One pool, registered with both; peers are spread over them, and turn from one whose port is down.
+    /// One pool is registered with both devices. Peers are spread over them, and avoid one whose port is down.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     #[ignore = "needs an RDMA device: tools/with-rxe"]
     async fn two_devices_serve_one_domain() {
@@ -61,7 +61,7 @@ mod verbs {
         let first = |rotation| client.candidate_endpoints(&at, rotation)[0].to_string();
         assert_eq!([first(0), first(1)], [at[0].clone(), at[1].clone()]);
         sh("ip link set rxe-net98 down");
-        // Ports are looked at once a second.
+        // Port states are polled once a second.
         soon(async {
             while first(1) != at[0] {
                 tokio::time::sleep(Duration::from_millis(50)).await;
@@ -69,7 +69,7 @@ mod verbs {
         })
         .await;
         assert_eq!(first(0), at[0]);
-        // Done when this process has ended.
+        // In the background, since this completes only after the process exits.
         sh("ip link del rxe-net98 &");
     }
 
@@ -86,7 +86,7 @@ mod verbs {
         let server = open(Provider::Verbs, &key, "server", tunables());
         let mut listener = server.listen(&"verbs:10.99.0.1:0".parse().unwrap()).await.unwrap();
         let at = listener.local_endpoint();
-        // Ends when nobody has the device open any more.
+        // Blocks until the device is no longer open anywhere.
         let removed = tokio::task::spawn_blocking(|| sh("rdma link del rxe99"));
         soon(removed).await.unwrap();
         sh(ADD);
@@ -103,7 +103,7 @@ mod verbs {
         let (local, remote) = soon(async { tokio::join!(connecting, accepted) }).await;
         soon(local.send(b"hello".as_slice().into())).await.unwrap();
         soon(remote.recv()).await.unwrap();
-        // Done when this process has ended.
+        // In the background, since this completes only after the process exits.
         sh("ip link del rxe-net99 &");
     }
 }

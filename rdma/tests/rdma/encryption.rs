@@ -1,4 +1,4 @@
-//! What somebody between two ends of the fabric over TCP reads, and what becomes of a connection when he changes it.
+//! Tests of fabric encryption: what a man in the middle can read on TCP, and how a connection reacts to tampering.
 
 use crate::common::{self, LONG, POOL_BYTES, frozen, pattern, soon};
 use crate::recorder::Recorder;
@@ -14,9 +14,9 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
 const SHORT_DELAY: Duration = Duration::from_millis(5);
-/// What the initiator says before its first record: an opening with the hello `fabric`, a proof and a set-up.
+/// Bytes that the initiator sends before its first record: the opening with the hello `fabric`, the proof and the setup.
 const PREAMBLE_BYTES: usize = 48 + 32 + 128;
-/// Where its set-up says what it offers.
+/// Offset of the encryption offer within the preamble.
 const OFFER_OFFSET: usize = 48 + 32 + 59;
 
 fn open(key: &ClusterKey, encryption: WireEncryption) -> Domain {
@@ -25,7 +25,7 @@ fn open(key: &ClusterKey, encryption: WireEncryption) -> Domain {
     Domain::open(config).unwrap()
 }
 
-/// Two domains, one of which listens.
+/// A client domain and a listening server domain.
 struct DomainPair {
     client: Domain,
     server: Domain,
@@ -45,12 +45,12 @@ impl DomainPair {
         address
     }
 
-    /// The client's end and the server's, over somebody who listens there.
+    /// Connects through `via`, and returns the client's end and the server's end.
     async fn connect(&mut self, via: SocketAddr) -> Result<(Connection, Connection), ConnectError> {
         let (client, via) = (self.client.clone(), Endpoint::Tcp(via));
         let connecting = tokio::spawn(async move { client.connect(&via, ConnectOptions::default()).await });
         tokio::select! {
-            // Who is refused never comes to be accepted.
+            // A rejected client never reaches `accept`.
             incoming = self.listener.accept() => {
                 let server = incoming.unwrap().accept(Vec::new()).await;
                 Ok((connecting.await.unwrap()?, server?))
@@ -62,7 +62,7 @@ impl DomainPair {
     }
 }
 
-/// Moves the text both ways, by every operation.
+/// Transfers `text` with every kind of operation, and as messages in both directions.
 async fn exercise_all_operations(
     domains: &DomainPair,
     client: &Connection,
@@ -86,7 +86,7 @@ async fn exercise_all_operations(
 #[tokio::test]
 async fn encrypted_traffic_leaks_no_plaintext() {
     let text = pattern(77, 300_000);
-    // One end that wants it is enough; and `never`, on the wire, is a version that knows nothing of encryption.
+    // It is enough for one end to want encryption. On the wire, `never` looks like a version without encryption support.
     for (client, server, is_encrypted) in [
         (Always, Auto, true),
         (Auto, Always, true),
@@ -117,7 +117,7 @@ async fn always_mode_rejects_plaintext_peers_with_reason() {
     }
 }
 
-/// What is done to the records of the client.
+/// How the client's records are tampered with.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Attack {
     None,
@@ -125,11 +125,11 @@ enum Attack {
     Replay,
     Drop,
     Reorder,
-    /// None of the records: the offer to encrypt is taken out before.
+    /// Clears the encryption offer in the setup, and leaves the records alone.
     Downgrade,
 }
 
-/// Passes everything on but what the client says, of which it does something to the third record.
+/// Starts a proxy that applies `attack` to the client's third record, and forwards everything else unchanged.
 async fn attacker(to: SocketAddr, attack: Attack) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let at = listener.local_addr().unwrap();
@@ -140,7 +140,7 @@ async fn attacker(to: SocketAddr, attack: Attack) -> SocketAddr {
             (client_end.into_split(), server_end.into_split());
         tokio::spawn(async move { tokio::io::copy(&mut server_in, &mut client_out).await });
         let mut preamble = [0; PREAMBLE_BYTES];
-        // Piece by piece: the client waits for answers in between.
+        // Forward in two steps, since the client waits for a response in between.
         for chunk in [0..48, 48..PREAMBLE_BYTES] {
             client_in.read_exact(&mut preamble[chunk.clone()]).await.unwrap();
             if attack == Attack::Downgrade && chunk.start > 0 {
@@ -221,7 +221,7 @@ async fn downgrade_without_the_key_fails() {
     assert!(!matches!(rejected, ConnectError::Rejected), "{rejected}");
 }
 
-/// Where a peer reaches into memory, its user decrypts what was written there.
+/// With direct memory access, the receiver decrypts the written data when it seals the grant.
 async fn sealing_a_grant_decrypts_its_payload(provider: Provider) {
     let (key, dir) = (ClusterKey::generate(), tempfile::tempdir().unwrap());
     let open = |encryption| {
@@ -264,7 +264,7 @@ async fn sealing_a_grant_decrypts_its_payload(provider: Provider) {
     client_end.send(longest.clone()).await.unwrap();
     assert_eq!(server_end.recv().await, Ok(Received::Message(longest)));
 
-    // What others still hold is not encrypted under them, and nobody reads plain text.
+    // Shared buffers cannot be encrypted in place, and read grants would expose plain text.
     let shared = frozen(&client, b"shared");
     assert!(!client_end.can_send(&shared.clone()) && client_end.can_send(&frozen(&client, b"alone")));
     assert!(matches!(client_end.grant_read(shared, 0..6, LONG), Err(GrantError::NotShared)));

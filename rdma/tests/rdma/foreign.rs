@@ -1,5 +1,5 @@
-//! Queue pairs that are connected by hand: what they move, what they refuse, and that nothing of them is left.
-// In a build without verbs what is dropped here holds nothing.
+//! Tests of manually connected queue pairs: transfers, rejected accesses and resource cleanup.
+// Without the verbs feature, the values dropped here hold no resources.
 #![allow(clippy::drop_non_drop)]
 
 use crate::common::{eventually, pattern, slowness, soon};
@@ -31,7 +31,7 @@ fn missing_device_is_reported() {
     }
 }
 
-/// Both ends of a connection.
+/// Connects two queue pairs, and returns both ends.
 async fn connect(
     (ours, our_access): (&ForeignDomain, Admits),
     (theirs, their_access): (&ForeignDomain, Admits),
@@ -113,7 +113,7 @@ mod verbs {
                 write(&ours, frozen(&server, &bytes), exposed.place(), None).await.unwrap();
                 assert!(exposed.end().unwrap()[..] == bytes, "{size}");
             }
-            // A transfer that the other end writes, and says that it has.
+            // The peer writes, and signals completion with immediate data.
             let (write_only, theirs) =
                 connect((&server, Admits::WriteOnly), (&client, Admits::ReadWrite)).await;
             let exposed = write_only.expose_to_write(server.pool().try_lease(5000).unwrap()).unwrap();
@@ -124,7 +124,7 @@ mod verbs {
             assert_eq!((arrival.value, arrival.bytes), (0xdead_beef, 5000));
             let place = exposed.place();
             assert!(exposed.end().unwrap()[..] == bytes);
-            // It is closed now, though the connection stands.
+            // The memory is no longer accessible, although the connection is still up.
             assert!(!write_only.is_broken());
             let late = write(&theirs, frozen(&client, &bytes), place, None).await;
             assert_eq!(late, Err(OperationError::RemoteAccess));
@@ -162,12 +162,12 @@ mod verbs {
                 assert!(exposed.end().unwrap().iter().all(|byte| *byte == 0) || wrong > 2, "{wrong}");
                 assert!(other_exposed.end().is_some());
             }
-            // The right to write is not the right to read, and a connection without rights has neither.
+            // Write access does not imply read access, and `Admits::None` allows neither.
             let (write_only, theirs) =
                 connect((&server, Admits::WriteOnly), (&client, Admits::ReadWrite)).await;
             let exposed = write_only.expose_to_write(server.pool().try_lease(4096).unwrap()).unwrap();
             let rejected = read(&theirs, &client, 4096, exposed.place()).await;
-            // The queue pair refuses it before a key is looked at.
+            // The queue pair rejects the READ before checking the key.
             let is_rejected =
                 matches!(rejected, Err(OperationError::RemoteOperation | OperationError::RemoteAccess));
             assert!(is_rejected, "{rejected:?}");
@@ -188,12 +188,12 @@ mod verbs {
             let (server, client) = (open("server"), open("client"));
             let (ours, theirs) = connect((&server, Admits::None), (&client, Admits::ReadWrite)).await;
             let exposed = theirs.expose_to_read(frozen(&client, &pattern(1, 1 << 20))).unwrap();
-            // Nobody waits for it.
+            // Drop the completion without waiting for it.
             let into = server.pool().try_lease(1 << 20).unwrap();
             drop(ours.post_read(into, 1 << 20, exposed.place()).await.unwrap());
             eventually("the READ is done", || server.pool().free_bytes() == POOL_BYTES).await;
             assert!(!ours.is_broken());
-            // The other end goes without a word.
+            // The peer closes its queue pair without notice.
             let place = exposed.place();
             drop(exposed);
             theirs.close();
@@ -202,7 +202,7 @@ mod verbs {
             assert!(ours.is_broken());
             assert_eq!(read(&ours, &server, 1, place).await, Err(OperationError::Flushed));
             assert!(ours.arrival().await.is_err() && ours.post_receive().is_err());
-            // What is refused before it begins.
+            // Operations that are rejected before they are posted.
             let (ours, theirs) = connect((&server, Admits::None), (&client, Admits::ReadWrite)).await;
             assert!(matches!(ours.connect(theirs.local()).await, Err(ForeignError::State)));
             let foreign = client.pool().try_lease(10).unwrap();
@@ -218,7 +218,7 @@ mod verbs {
         .await;
     }
 
-    /// A software device posts what is long from a thread of its own.
+    /// On a software device, large writes are posted from a separate thread.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     #[ignore = "needs an RDMA device: tools/with-rxe"]
     async fn write_cancelled_while_posting_never_lands() {

@@ -1,6 +1,6 @@
-//! The fabric between real processes: peers that are killed, that pause, and that wake late.
+//! Tests of the fabric between real processes, with peers that are killed, paused or resumed late.
 //!
-//! The peer is this very test binary, started again with `TENFOUR_FABRIC_PEER` set.
+//! The peer is this test binary, started again with `TENFOUR_FABRIC_PEER` set.
 
 use crate::common::{self, LONG, endpoint, eventually, frozen, open, pattern, rounds, scaled, soon};
 use bytes::Bytes;
@@ -23,7 +23,7 @@ struct Parent {
 }
 
 impl Parent {
-    /// Starts a peer in a role, and takes its connection.
+    /// Spawns a peer process in `role`, and accepts its connection.
     async fn new(provider: Provider, role: &str, tunables: Tunables) -> (Self, Connection) {
         let dir = tempfile::tempdir().unwrap();
         let domain = open(provider, &ClusterKey::from_bytes(KEY), "parent", tunables);
@@ -57,7 +57,7 @@ impl Drop for Parent {
     }
 }
 
-/// Not a test of its own: the other process of those below. Ends at once when nobody asked for it.
+/// Not a real test: the entry point of the peer process. Returns immediately unless `PEER` is set.
 #[test]
 fn peer() {
     let Ok(task) = std::env::var(PEER) else { return };
@@ -91,7 +91,7 @@ fn decode(bytes: &[u8]) -> Remote {
     }
 }
 
-/// Grants a mebibyte, and a page to READ, tells the peer, and waits to be killed.
+/// Grants 1 MiB for writing and a page for reading, sends both grants, and waits to be killed.
 async fn run_granting_peer(domain: &Domain, connection: &Connection) {
     let writable = domain.pool().lease(1 << 20).await.unwrap();
     let writable = connection.grant_write(writable, 0..1 << 20, LONG).unwrap();
@@ -101,7 +101,7 @@ async fn run_granting_peer(domain: &Domain, connection: &Connection) {
     connection.closed().await;
 }
 
-/// Writes to what the peer grants, for ever.
+/// Writes to the parent's grant until the connection fails.
 async fn run_writing_peer(domain: &Domain, connection: &Connection) {
     let Ok(Received::Message(message)) = connection.recv().await else { return };
     let source = frozen(domain, &[0xbb; 1 << 20]);
@@ -124,7 +124,7 @@ async fn data_transfers_and_peer_death_is_detected(provider: Provider) {
     let into = parent.domain.pool().lease(4096).await.unwrap();
     assert_eq!(&connection.read(into, from).await.unwrap()[..], pattern(8, 4096));
 
-    // A storm, in the middle of which the peer is shot.
+    // Kill the peer in the middle of a burst of writes.
     let storm = tokio::spawn({
         let connection = connection.clone();
         async move {
@@ -148,7 +148,7 @@ async fn data_transfers_and_peer_death_is_detected(provider: Provider) {
     parent.signal(rustix::process::Signal::KILL);
     let killed_at = Instant::now();
     let last = soon(storm).await.unwrap();
-    // The kernel may take the memory of who was killed away before the queue pair, which then refuses what comes for it.
+    // The kernel may release the killed process's memory before its queue pair, which then rejects incoming writes.
     let rejection = (provider == Provider::Verbs).then_some(OperationError::RemoteAccess);
     let error = last.unwrap_err();
     assert!(
@@ -177,7 +177,7 @@ async fn memory_granted_to_killed_peer_is_reclaimed(provider: Provider) {
         soon(connection.recv()).await.unwrap();
     }
     parent.signal(rustix::process::Signal::KILL);
-    // Grants to the dead are refused from the moment that it is noticed; the old one still seals.
+    // Once the peer's death is detected, new grants are rejected, but the existing one can still be sealed.
     loop {
         if let Err(error) = soon(connection.recv()).await {
             assert_eq!(error, ConnectionError::PeerGone);
@@ -205,7 +205,7 @@ async fn a_paused_peer_times_out(provider: Provider) {
     let source: Frozen = frozen(&parent.domain, &pattern(1, 1 << 20));
     let first = connection.post_write(source.clone(), to, None).await.unwrap();
     let second = connection.post_write(source, to, None).await.unwrap();
-    // It may be that a stream took in all of the first write: only the acknowledgement is missing then, and does not come.
+    // The socket may have buffered the whole first write. It still times out, waiting for the acknowledgement.
     assert_eq!(soon(first).await, Err(OperationError::RetryExceeded));
     assert_eq!(soon(second).await, Err(OperationError::Flushed));
     let pool = parent.domain.pool();
@@ -221,7 +221,7 @@ async fn a_paused_peer_times_out(provider: Provider) {
     parent.all_memory_returns().await;
 }
 
-/// A device executes what one-sided operations ask whether or not the process runs; only what needs the process waits.
+/// A device executes one-sided operations even while its process is paused. Only operations that need the process stall.
 #[cfg_attr(not(feature = "verbs"), allow(dead_code))]
 async fn a_paused_peer_is_served_by_its_device() {
     let (parent, connection) = Parent::new(Provider::Verbs, "grants", common::tunables()).await;
@@ -239,7 +239,7 @@ async fn a_paused_peer_is_served_by_its_device() {
     parent.all_memory_returns().await;
 }
 
-/// Files and mappings go with their connections; this process runs nothing else meanwhile.
+/// File descriptors and mappings are released with their connections.
 async fn dead_peers_leak_nothing(provider: Provider) {
     let files = || std::fs::read_dir("/proc/self/fd").unwrap().count();
     let maps = || std::fs::read_to_string("/proc/self/maps").unwrap().matches("tenfour-connection").count();
@@ -251,7 +251,7 @@ async fn dead_peers_leak_nothing(provider: Provider) {
         client.send(Bytes::from_static(b"hello")).await.unwrap();
         drop(server);
     }
-    // A few may still be saying good-bye, and other tests hold theirs.
+    // Allow for connections that are still closing, and for those of other tests.
     eventually("files are closed", || files() < baseline + 100).await;
     eventually("control blocks are unmapped", || maps() < 100).await;
 }

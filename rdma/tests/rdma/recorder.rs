@@ -1,4 +1,4 @@
-//! Somebody between two ends of a stream, who writes down all that they say.
+//! A TCP proxy that captures the traffic in both directions.
 
 use std::collections::HashSet;
 use std::io;
@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
-/// Passes connections on, until its runtime ends.
+/// Forwards connections until its runtime shuts down.
 #[derive(Clone)]
 pub struct Recorder {
     pub address: SocketAddr,
@@ -15,7 +15,7 @@ pub struct Recorder {
 }
 
 impl Recorder {
-    /// Between whoever connects to it and this address.
+    /// Starts a proxy that forwards to `to`.
     pub async fn in_front_of(to: SocketAddr) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let recorder = Self { address: listener.local_addr().unwrap(), captured: Arc::default() };
@@ -32,12 +32,12 @@ impl Recorder {
         recorder
     }
 
-    /// How much of `text` was said readably, in pieces of eight bytes.
+    /// Counts the distinct 8-byte chunks of `text` that appear unencrypted in the capture.
     pub fn count_leaked_chunks(&self, text: &[u8]) -> usize {
         let captured = self.captured.lock().unwrap();
         assert!(captured.len() > text.len(), "the text should have passed through this recorder");
         let chunks: HashSet<&[u8]> = text.chunks_exact(8).collect();
-        // Most windows begin like no piece, and need not be hashed.
+        // Filter by a 3-byte prefix, so that most windows need no hashing.
         let prefix = |chunk: &[u8]| u32::from_be_bytes([0, chunk[0], chunk[1], chunk[2]]) as usize;
         let mut prefixes = vec![false; 1 << 24];
         chunks.iter().for_each(|chunk| prefixes[prefix(chunk)] = true);

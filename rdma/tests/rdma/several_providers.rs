@@ -1,4 +1,4 @@
-//! A domain that carries several providers: one pool, a connection of each.
+//! Tests of a domain with several providers, whose connections share one pool.
 
 use crate::common::{self, LONG, POOL_BYTES, endpoint, frozen, pattern, soon, tunables};
 use tenfour_rdma::{
@@ -15,7 +15,7 @@ fn open_domain(providers: &[Provider], key: &ClusterKey) -> Domain {
     Domain::open(config).unwrap()
 }
 
-/// (client's end, server's end)
+/// Returns the client's end and the server's end of a new connection.
 async fn connect(client: &Domain, server: &Domain, provider: Provider) -> (Connection, Connection) {
     let dir = tempfile::tempdir().unwrap();
     let mut listener = server.listen(&endpoint(provider, &dir)).await.unwrap();
@@ -45,7 +45,7 @@ mod verbs {
     }
 }
 
-/// The same frozen bytes go out over every provider, into memory of one pool.
+/// Writes the same frozen buffer over every provider, into memory from one pool.
 async fn one_pool_serves(providers: &[Provider]) {
     soon(async {
         let key = ClusterKey::generate();
@@ -65,7 +65,7 @@ async fn one_pool_serves(providers: &[Provider]) {
             assert_eq!(&grant.seal().await[..], &data[..]);
             connections.push((client_end, server_end));
         }
-        // A grant of one connection is worth nothing over the other, though the pool is the same.
+        // A grant is invalid on another connection, although both share the pool.
         let [(_, shm), (tcp, _), ..] = &connections[..] else { panic!("two connections") };
         let grant = shm.grant_write(server.pool().lease(4096).await.unwrap(), 0..4096, LONG).unwrap();
         assert!(tcp.write(frozen(&client, &[1; 8]), grant.remote(), None).await.is_err());
@@ -78,7 +78,7 @@ async fn one_pool_serves(providers: &[Provider]) {
     .await;
 }
 
-/// A peer that carries one provider reaches one that carries several, and nobody goes beyond what it carries.
+/// A single-provider domain can connect to a multi-provider one, but cannot use a provider that it has not enabled.
 #[tokio::test]
 async fn disabled_provider_is_rejected() {
     soon(async {
@@ -100,7 +100,7 @@ async fn disabled_provider_is_rejected() {
     .await;
 }
 
-/// Whom one peer connects to at the first of two places, another one connects to at the second; and whoever finds nobody there goes on to the other.
+/// Different peers try a provider's endpoints in different orders, and have the others as fallbacks.
 #[tokio::test]
 async fn peers_rotate_over_endpoints_of_one_provider() {
     soon(async {
@@ -130,7 +130,7 @@ async fn peers_rotate_over_endpoints_of_one_provider() {
                 client.connect(&at[index], ConnectOptions::default()).await.is_err(),
                 "the listener should be gone"
             );
-            // What came about before goes on.
+            // The established connection outlives its listener.
             client_end.send(b"hello".as_slice().into()).await.unwrap();
             server_end.recv().await.unwrap();
         }
@@ -138,11 +138,11 @@ async fn peers_rotate_over_endpoints_of_one_provider() {
     .await;
 }
 
-/// It is here because nothing in this process waits for a time to pass.
+/// Lives in this binary because it changes the process's time scale, and no other test here waits for a timeout.
 #[tokio::test]
 async fn idle_unauthenticated_peers_cannot_lock_out_others() {
     common::slowness();
-    // None of them is hung up on for being late.
+    // Keeps the idle peers from being disconnected by a timeout.
     TimeScale::try_from(1000.0).unwrap().set_for_process();
     soon(async {
         let key = ClusterKey::generate();

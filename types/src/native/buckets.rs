@@ -1,17 +1,17 @@
-//! Requests of buckets themselves. Their bucket is named as in a URL: `photos?bucket`, or `?bucket` for all that the user sees.
+//! Requests on buckets themselves. The bucket field uses a URL-like form: `photos?bucket`, or `?bucket` for all buckets visible to the user.
 //!
-//! The operations are those for objects: `Put` of no bytes creates a bucket, `Delete` removes it, `List` lists all.
+//! They reuse the object operations: an empty `Put` creates a bucket, `Delete` removes it, and `List` lists all buckets.
 //!
-//! No bucket has such a name. So a gateway that serves no such requests refuses them with `InvalidBucketName`, and the connection goes on.
+//! This form is not a valid bucket name, so a gateway without this feature responds with `InvalidBucketName` and keeps the connection open.
 
 const BUCKET_SUFFIX: &str = "?bucket";
 
-/// The bucket of a request of this bucket itself; of all, when the name is empty.
+/// Returns the bucket field for a request on the bucket itself, or on all buckets if the name is empty.
 pub fn resource(bucket: &str) -> String {
     format!("{bucket}{BUCKET_SUFFIX}")
 }
 
-/// Which bucket a request is of, if it is of a bucket itself.
+/// Returns the bucket name if `resource` addresses a bucket itself.
 pub fn parse_resource(resource: &str) -> Option<&str> {
     resource.strip_suffix(BUCKET_SUFFIX)
 }

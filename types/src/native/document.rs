@@ -1,8 +1,6 @@
-//! The test vectors in docs/PROTOCOL.md, section "Test vectors": a line begins with a vector's name, the hexadecimal digits behind it
-//! and on the indented lines below are its bytes.
+//! Reads the test vectors in docs/PROTOCOL.md, section "Test vectors". Each starts with its name, followed by hexadecimal digits on the same line and on the indented lines below.
 //!
-//! Invariant: the document alone has them. Tests compare what the code makes with what is written there, so that neither changes
-//! without the other.
+//! Invariant: the vectors exist only in that document. Tests compare the code's output with it, so neither can change without the other.
 #![cfg(test)]
 
 use std::fmt::Write as _;
@@ -10,7 +8,7 @@ use std::iter::once;
 
 const DOCUMENT: &str = include_str!("../../../docs/PROTOCOL.md");
 
-/// The digits of a vector.
+/// Returns the hexadecimal digits of the named vector.
 pub(crate) fn vector(name: &str) -> String {
     let section = DOCUMENT.split("\n### ").find(|section| section.starts_with("Test vectors\n"));
     let begins = |line: &&str| line.strip_prefix(name).is_some_and(|rest| rest.starts_with("  "));
@@ -20,7 +18,7 @@ pub(crate) fn vector(name: &str) -> String {
     once(first).chain(more).flat_map(str::split_whitespace).collect()
 }
 
-/// Bytes as the document writes them.
+/// Formats bytes as the document does.
 pub(crate) fn hex(bytes: &[u8]) -> String {
     bytes.iter().fold(String::new(), |mut digits, byte| {
         let _ = write!(digits, "{byte:02x}");
@@ -28,7 +26,7 @@ pub(crate) fn hex(bytes: &[u8]) -> String {
     })
 }
 
-/// Every one of these vectors is in the document, as it is.
+/// Asserts that each vector matches the document.
 pub(crate) fn assert_documented(vectors: &[(&str, &[u8])]) {
     let is_wrong = |(name, bytes): &&(&str, &[u8])| vector(name) != hex(bytes);
     let wrong: Vec<String> =

@@ -1,56 +1,47 @@
-//! The head of every message after the login: a sequence number and a MAC.
+//! The header of every message after the login: a sequence number and a MAC.
 //!
 //! ```text
 //!  0 magic "S3R1"   4 message bytes u32   8 sequence u64   16 MAC [32]   48 message
 //! ```
 //!
-//! Little-endian. The MAC is BLAKE3 keyed with the key of the direction, over bytes 0..16 and the message. Sequence numbers begin
-//! at 0 in each direction and rise by one; the fabric delivers in order, so that any other number is a replay, a reordering or a loss
-//! that somebody made. A message that goes back where it came from meets the other direction's key.
+//! Little-endian. The MAC is BLAKE3 keyed with the direction's key, over bytes 0..16 and the message. Sequence numbers start at 0 in each direction and increase by one. The fabric delivers in order, so any other number means that an attacker replayed, reordered or dropped a message. A reflected message fails because each direction has its own key.
 //!
-//! In a SEND the message is all that follows the head. In a slot, object bytes may follow; what the MAC covers of them is the digest
-//! in the message.
+//! In a SEND, the message is everything after the header. In a slot, object bytes may follow; the MAC covers them through the digest in the message.
 
 use crate::codec::FieldReader;
 use thiserror::Error;
 
-/// Length of the head.
+/// Length of the frame header.
 pub const HEADER_BYTES: usize = 48;
 const MAGIC: [u8; 4] = *b"S3R1";
 const SIGNED_BYTES: usize = 16;
 
-/// Bytes that are no frame of this session.
+/// Why bytes are not a valid frame of this session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum FrameError {
-    /// Cut off, too long, or not of this protocol.
+    /// Truncated, too long, or from another protocol.
     #[error("malformed frame")]
     Malformed,
-    /// A replay, a reordering, or something is missing.
+    /// A frame was replayed, reordered or dropped.
     #[error("frame out of sequence: got {found}, expected {expected}")]
-    Sequence {
-        /// Of this frame.
-        found: u64,
-        /// What was due.
-        expected: u64,
-    },
-    /// Changed on the way, or made by somebody else.
+    Sequence { found: u64, expected: u64 },
+    /// The frame was modified in transit, or forged.
     #[error("invalid frame MAC")]
     Mac,
 }
 
-/// A head as it stands there; nothing of it is proved.
+/// A parsed frame header that has not been authenticated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FrameHeader {
     /// Length of the message.
     pub message_bytes: u32,
-    /// Its number in its direction.
+    /// Sequence number within its direction.
     pub sequence: u64,
-    /// The MAC.
     pub mac: [u8; 32],
 }
 
 impl FrameHeader {
-    /// Reads a head off the beginning of some bytes.
+    /// Parses the header at the start of `bytes`.
     pub fn decode(bytes: &[u8]) -> Result<Self, FrameError> {
         Self::read(FieldReader(bytes)).ok_or(FrameError::Malformed)
     }
@@ -74,19 +65,19 @@ fn mac(key: &[u8; 32], signed_bytes: &[u8; SIGNED_BYTES], message: &[u8]) -> bla
     blake3::Hasher::new_keyed(key).update(signed_bytes).update(message).finalize()
 }
 
-/// Numbers and seals the messages of one direction.
+/// Numbers and authenticates the outgoing messages of one direction.
 pub struct Sealer {
     key: [u8; 32],
     sequence: u64,
 }
 
 impl Sealer {
-    /// With the key of the direction; the first message is number 0.
+    /// Creates a sealer with the direction's key. The first message has number 0.
     pub fn new(key: [u8; 32]) -> Self {
         Self { key, sequence: 0 }
     }
 
-    /// The head of the next message. It stays the next one until [`Sealer::advance`]: a message that was not sent has no number.
+    /// Returns the header for the next message. The sequence number is not consumed until [`Sealer::advance`], so an unsent message leaves no gap.
     pub fn header(&self, message: &[u8]) -> Result<[u8; HEADER_BYTES], FrameError> {
         let bytes = u32::try_from(message.len()).map_err(|_| FrameError::Malformed)?;
         let signed_bytes = FrameHeader::signed_bytes(bytes, self.sequence);
@@ -96,26 +87,25 @@ impl Sealer {
         Ok(header)
     }
 
-    /// The message that the last head was made for was posted.
+    /// Advances the sequence number after a message has been posted.
     pub fn advance(&mut self) {
         self.sequence += 1;
     }
 }
 
-/// Opens the messages of one direction, each once and in order.
+/// Verifies the incoming messages of one direction, accepting each once and in order.
 pub struct Opener {
     key: [u8; 32],
     sequence: u64,
 }
 
 impl Opener {
-    /// With the key of the direction.
+    /// Creates an opener with the direction's key.
     pub fn new(key: [u8; 32]) -> Self {
         Self { key, sequence: 0 }
     }
 
-    /// The message at the beginning of some bytes, and what follows it. A frame that is refused does not count: but whoever sent
-    /// it is not to be listened to any more.
+    /// Verifies the frame at the start of `bytes`, and returns its message and the bytes after it. A rejected frame does not advance the sequence, but the caller should close the connection.
     pub fn open<'a>(&mut self, bytes: &'a [u8]) -> Result<(&'a [u8], &'a [u8]), FrameError> {
         let opened = open(&self.key, self.sequence, bytes)?;
         self.sequence += 1;
@@ -123,7 +113,7 @@ impl Opener {
     }
 }
 
-/// The message that a key and a sequence number admit, and what follows it.
+/// Verifies a frame against a key and an expected sequence number. Returns its message and the bytes after it.
 pub fn open<'a>(key: &[u8; 32], expected: u64, bytes: &'a [u8]) -> Result<(&'a [u8], &'a [u8]), FrameError> {
     let header = FrameHeader::decode(bytes)?;
     let rest = bytes.get(HEADER_BYTES..).ok_or(FrameError::Malformed)?;

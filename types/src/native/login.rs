@@ -1,27 +1,22 @@
-//! Who the client is, and that the gateway knows it too. The secret never travels.
+//! Mutual authentication of client and gateway. The secret key is never sent.
 //!
 //! ```text
 //! client → gateway   greeting            private data of the fabric's request
 //! gateway → client   greeting            private data of its accept
 //! client → gateway   Login               access key, date, region, proof
-//! gateway → client   LoginAnswer         proof, or why not
+//! gateway → client   LoginResponse       proof, or an error
 //!
 //! signing key  = SigV4: HMAC(HMAC(HMAC(HMAC("AWS4" ‖ secret, date), region), "s3"), "aws4_request"), SHA-256
 //! transcript   = BLAKE3 derive-key mode, context "tenfour S3 over RDMA login v1", over: client's greeting ‖ gateway's greeting ‖
-//!                carrier u8 ‖ then for access key, date and region: length u16 ‖ bytes ‖ of an encrypted connection: its binding (32)
+//!                transport u8 ‖ then for access key, date and region: length u16 ‖ bytes ‖ of an encrypted connection: its binding (32)
 //! secret(label) = BLAKE3 keyed with the signing key, over: transcript (32) ‖ label (ASCII)
 //! ```
 //!
-//! Labels: `client proof`, `gateway proof`, and for the session `client to gateway`, `gateway to client`. A login that is replayed meets a
-//! fresh nonce, one that is reflected the wrong label, one that is relayed over another kind of fabric the wrong carrier. Whoever
-//! records a login can try secrets against it, as with any SigV4 signature: secrets are random and long.
+//! The labels are `client proof` and `gateway proof`, and for the session keys `client to gateway` and `gateway to client`. Fresh nonces defeat replay, the labels defeat reflection, and the transport code defeats relaying over another provider. As with any SigV4 signature, a recorded login allows offline guessing of the secret, so secrets must be long and random.
 //!
-//! A greeting's nonce ends in [`ENCRYPTION_MARKER`] where its sender can encrypt the connection, as TLS 1.3 marks its random numbers: so each side knows
-//! that the other could, and that whoever is between them made them speak plain text. Who encrypts with somebody in between has another binding
-//! than the other side has.
+//! A sender that supports encryption ends its nonce with [`ENCRYPTION_MARKER`], much as TLS 1.3 marks its random values. Each side can thus detect a downgrade to plaintext. A man in the middle of an encrypted connection is detected because the two sides get different channel bindings.
 //!
-//! Temporary credentials have a session token. It stands behind the access key ([`with_token`]), so that the transcript covers it. No user has
-//! such an access key: a gateway that knows no tokens refuses the login as that of somebody unknown.
+//! The session token of temporary credentials is appended to the access key ([`with_token`]), so the transcript covers it. No user has such an access key, so a gateway without token support rejects the login as an unknown user.
 
 use crate::codec::FieldReader;
 use crate::{DecodeError, Wire};
@@ -37,25 +32,24 @@ pub const GREETING_BYTES: usize = 36;
 const MAGIC: [u8; 3] = *b"S3R";
 const CONTEXT: &str = "tenfour S3 over RDMA login v1";
 const TOKEN: &str = "?token=";
-/// The end of the nonce of one who can encrypt the connection.
+/// Ends the nonce of a sender that supports encryption.
 const ENCRYPTION_MARKER: [u8; 8] = *b"ENCRYPTS";
 
-/// What each side says first: 3 bytes of magic, the version, a nonce.
+/// Each side's first message: 3 bytes of magic, the version and a nonce.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Greeting {
-    /// The protocol's version.
     pub version: u8,
-    /// 32 random bytes, never used again.
+    /// 32 random bytes, never reused.
     pub nonce: [u8; 32],
 }
 
 impl Greeting {
-    /// A greeting of this version.
+    /// Creates a greeting with the current protocol version.
     pub fn new(nonce: [u8; 32]) -> Self {
         Self { version: VERSION, nonce }
     }
 
-    /// The same, of one who can encrypt the connection, or not.
+    /// Marks the greeting as supporting encryption, if `can_encrypt` is set.
     pub fn with_encryption(mut self, can_encrypt: bool) -> Self {
         if can_encrypt && let Some(end) = self.nonce.last_chunk_mut() {
             *end = ENCRYPTION_MARKER;
@@ -68,7 +62,6 @@ impl Greeting {
         self.nonce.ends_with(&ENCRYPTION_MARKER)
     }
 
-    /// Its bytes.
     pub fn encode(&self) -> [u8; GREETING_BYTES] {
         let mut bytes = [0; GREETING_BYTES];
         bytes[..3].copy_from_slice(&MAGIC);
@@ -77,7 +70,7 @@ impl Greeting {
         bytes
     }
 
-    /// The greeting of exactly these bytes.
+    /// Decodes a greeting. Trailing bytes are an error.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         const NAME: &str = "greeting";
         let mut fields = FieldReader(bytes);
@@ -94,13 +87,13 @@ impl Greeting {
 /// The client's first message.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Login {
-    /// Who: an access key, as [`with_token`] writes it.
+    /// The access key, formatted by [`with_token`].
     pub access_key: String,
-    /// The day of the signing key, `YYYYMMDD` in UTC: today by the gateway's clock, or the day before or after.
+    /// The date of the signing key, `YYYYMMDD` in UTC. Must be within a day of the gateway's date.
     pub date: String,
     /// The region that the gateway serves.
     pub region: String,
-    /// `client proof`.
+    /// The secret derived with the label `client proof`.
     pub proof: [u8; 32],
 }
 
@@ -108,12 +101,12 @@ impl Wire for Login {
     const NAME: &'static str = "login";
 }
 
-/// The gateway's answer to a login. It is the last message without a head.
+/// The gateway's response to a login. This is the last message without a frame header.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum LoginResponse {
-    /// Believed; here is `gateway proof`.
+    /// The login succeeded. Holds the secret derived with the label `gateway proof`.
     Accepted([u8; 32]),
-    /// Not believed, or no room. Nothing proves that the gateway said so.
+    /// Authentication failed, or the gateway is at capacity. This response is not authenticated.
     Rejected(super::Refusal),
 }
 
@@ -121,7 +114,7 @@ impl Wire for LoginResponse {
     const NAME: &'static str = "login response";
 }
 
-/// The access key of a login, with the session token that belongs to it.
+/// Formats the access key of a login, appending the session token if there is one.
 pub fn with_token(access_key: &str, token: Option<&str>) -> String {
     match token {
         Some(token) => format!("{access_key}{TOKEN}{token}"),
@@ -130,7 +123,7 @@ pub fn with_token(access_key: &str, token: Option<&str>) -> String {
 }
 
 impl Login {
-    /// The access key alone, and its session token.
+    /// Splits the access key field into the access key and the session token.
     pub fn credentials(&self) -> (&str, Option<&str>) {
         match self.access_key.split_once(TOKEN) {
             Some((access_key, token)) => (access_key, Some(token)),
@@ -138,7 +131,7 @@ impl Login {
         }
     }
 
-    /// Whether every field can be what it should be.
+    /// Whether all fields have valid lengths and formats.
     pub fn is_well_formed(&self) -> bool {
         let name = |text: &str| (1..=NAME_BYTES_MAX).contains(&text.len());
         let (access_key, token) = self.credentials();
@@ -150,7 +143,7 @@ impl Login {
     }
 }
 
-/// A day, `YYYYMMDD`, as a number of days since 1970 (Gregorian; Howard Hinnant's `days_from_civil`).
+/// Converts a `YYYYMMDD` date to days since the Unix epoch (Gregorian; Howard Hinnant's `days_from_civil`).
 pub fn day_number(date: &str) -> Option<i64> {
     if date.len() != 8 || !date.bytes().all(|byte| byte.is_ascii_digit()) {
         return None;
@@ -167,7 +160,7 @@ pub fn day_number(date: &str) -> Option<i64> {
     Some(era * 146_097 + year_of_era * 365 + year_of_era / 4 - year_of_era / 100 + day_of_year - 719_468)
 }
 
-/// The day with a number, `YYYYMMDD` (`civil_from_days`).
+/// Converts days since the Unix epoch to `YYYYMMDD` (`civil_from_days`).
 pub fn format_date(day_number: i64) -> String {
     let shifted = day_number + 719_468;
     let era = shifted.div_euclid(146_097);
@@ -181,7 +174,7 @@ pub fn format_date(day_number: i64) -> String {
     format!("{year:04}{month:02}{day:02}")
 }
 
-/// What both ends of one login can compute from the signing key and from what was said.
+/// Derives a login's proofs and session keys from the signing key and the transcript.
 pub struct Secrets {
     key: SigningKey,
     transcript: [u8; 32],
@@ -190,9 +183,7 @@ pub struct Secrets {
 /// The key of each direction.
 #[derive(Clone)]
 pub struct SessionKeys {
-    /// Of what the client sends.
     pub to_gateway: [u8; 32],
-    /// Of what the gateway sends.
     pub to_client: [u8; 32],
 }
 
@@ -202,7 +193,7 @@ impl fmt::Debug for SessionKeys {
     }
 }
 
-/// What carries a connection.
+/// Identifies a connection's transport in the login transcript.
 #[derive(Clone, Copy, Debug)]
 pub struct TransportBinding {
     code: u8,
@@ -210,8 +201,7 @@ pub struct TransportBinding {
 }
 
 impl TransportBinding {
-    /// The one of this name; `binding` is what only the two ends of an encrypted connection have. None when `theirs` says that the other end
-    /// can encrypt, this one wanted to, and the connection is in plain text: somebody between them changed what they said.
+    /// Creates the binding for the provider `name`, with the channel binding if the connection is encrypted. Returns `None` on a downgrade: the connection is plaintext although this end wanted encryption and `peer_greeting` supports it.
     pub fn new(
         name: &str,
         binding: Option<[u8; 32]>,
@@ -223,7 +213,7 @@ impl TransportBinding {
     }
 }
 
-/// In plain text.
+/// A plaintext connection with this transport code.
 impl From<u8> for TransportBinding {
     fn from(code: u8) -> Self {
         Self { code, binding: None }
@@ -231,7 +221,7 @@ impl From<u8> for TransportBinding {
 }
 
 impl Secrets {
-    /// Of the greetings, the carrier ([`transport_code`] of one in plain text) and the names in the login.
+    /// Computes the transcript from the greetings, the transport (a [`transport_code`] for a plaintext connection), and the login's access key, date and region.
     pub fn new(
         key: SigningKey,
         client: &Greeting,
@@ -261,7 +251,7 @@ impl Secrets {
         blake3::Hasher::new_keyed(&self.key.0).update(&self.transcript).update(label.as_bytes()).finalize()
     }
 
-    /// What the client sends.
+    /// Returns the proof that the client sends.
     pub fn client_proof(&self) -> [u8; 32] {
         *self.derive("client proof").as_bytes()
     }
@@ -271,7 +261,7 @@ impl Secrets {
         self.derive("client proof") == blake3::Hash::from_bytes(proof)
     }
 
-    /// What the gateway answers.
+    /// Returns the proof that the gateway sends.
     pub fn gateway_proof(&self) -> [u8; 32] {
         *self.derive("gateway proof").as_bytes()
     }
@@ -281,7 +271,7 @@ impl Secrets {
         self.derive("gateway proof") == blake3::Hash::from_bytes(proof)
     }
 
-    /// The keys of what follows.
+    /// Returns the MAC keys for the rest of the session.
     pub fn session_keys(&self) -> SessionKeys {
         SessionKeys {
             to_gateway: *self.derive("client to gateway").as_bytes(),
@@ -290,7 +280,7 @@ impl Secrets {
     }
 }
 
-/// What carries a connection, as the transcript names it; 0 is none that this version knows.
+/// Returns a provider's code in the transcript, or 0 if this version does not know it.
 pub fn transport_code(name: &str) -> u8 {
     match name {
         "shm" => 1,

@@ -1,14 +1,11 @@
-//! S3 over RDMA, the native protocol: what a client from outside and a gateway say to each other over a connection of the fabric.
+//! The native S3 over RDMA protocol between an external client and a gateway, over a fabric connection.
 //!
-//! 1. **Greeting** ([`login::Greeting`]): a nonce of each side, as the private data of the fabric's request and of its accept.
-//! 2. **Login** ([`login`]): the client proves with its SigV4 signing key who it is, the gateway proves that it knows the same key;
-//!    the secret never travels. Both derive a key for each direction from it.
-//! 3. **Frames** ([`frame`]): from then on every message has a head with a sequence number and a keyed-BLAKE3 MAC.
-//! 4. **Requests** ([`request`]) and **answers** ([`response`]). The bytes of objects move by one-sided operations; the messages
-//!    that steer them carry a digest of the bytes, so that the MAC covers them too.
+//! 1. **Greeting** ([`login::Greeting`]): each side sends a nonce, as the private data of the fabric's connection request and accept.
+//! 2. **Login** ([`login`]): client and gateway each prove that they have the user's SigV4 signing key, without sending it. Both derive one key per direction from it.
+//! 3. **Frames** ([`frame`]): every later message has a header with a sequence number and a keyed BLAKE3 MAC.
+//! 4. **Requests** ([`request`]) and **responses** ([`response`]). Object bytes move by one-sided operations. The control messages carry their digest, so the MAC covers them too.
 //!
-//! `docs/PROTOCOL.md`, section "S3 over RDMA", tells the order in which all that happens. Nothing in here does I/O, and every decoder
-//! is a pure function of the bytes that a peer sent.
+//! `docs/PROTOCOL.md`, section "S3 over RDMA", describes the message flow. This module does no I/O, and every decoder is a pure function of its input.
 
 pub mod buckets;
 pub mod frame;
@@ -30,47 +27,45 @@ pub use request::{
 pub use response::{Entry, ObjectInfo, Refusal, Response, Retry, Slot, ToClient, VersionEntry, Welcome};
 pub use versions::VersionSelector;
 
-/// The fabric's handshake asks for a key. At the door for clients from outside it is this one, which everybody knows: it grants
-/// nothing and proves nothing. The login that follows does.
+/// The well-known key for the fabric handshake on the listener for external clients. It grants and proves nothing; the login that follows authenticates the client.
 pub const PUBLIC_HANDSHAKE_KEY: [u8; 32] = *b"tenfour S3 door: not a secret!!!";
-/// With `ServiceUnavailable`, what a gateway that stops says to new requests: whoever hears it goes to another one. With other words the
-/// same code is of one request, or of a gateway in trouble.
+/// The `ServiceUnavailable` message with which a stopping gateway rejects new requests. Clients match it in order to switch gateways. With other messages, the same code means a failure of one request or an unhealthy gateway.
 pub const SHUTTING_DOWN_MESSAGE: &str = "The gateway stops. Nothing was changed; ask another one.";
 /// The protocol's version, in both greetings.
 pub const VERSION: u8 = 1;
 
-/// Longest message with its head, bytes: what one SEND of the fabric carries.
+/// Maximum size of a frame including its header, bytes. This is the limit of one fabric SEND.
 pub const FRAME_BYTES_MAX: usize = 16 << 10;
-/// Longest message without its head, bytes.
+/// Maximum size of a message without the frame header, bytes.
 pub const BODY_BYTES_MAX: usize = FRAME_BYTES_MAX - HEADER_BYTES;
-/// Length of a slot, bytes: head, message and object bytes of a small PUT together.
+/// Size of a slot, bytes. It holds the header, message and object bytes of a small PUT.
 pub const SLOT_BYTES: usize = 64 << 10;
-/// Where the object bytes of a PUT in a slot begin: after head and message, at the next multiple of this.
+/// Alignment of the object bytes that follow the message in a slot.
 pub const SLOT_ALIGN_BYTES: usize = 64;
-/// Slots of one connection, at most.
+/// Maximum slots per connection.
 pub const SLOTS_MAX: usize = 4;
-/// Requests of one connection that may be unanswered.
+/// Maximum outstanding requests per connection.
 pub const REQUESTS_MAX: usize = 64;
-/// Object bytes that one grant of the gateway takes, at most; all chunks of a PUT but the last are of the length granted.
+/// Maximum object bytes per gateway grant. Every chunk of a PUT except the last must fill its grant.
 pub const CHUNK_BYTES: usize = 512 << 10;
-/// Grants of one PUT that may be open at once.
+/// Maximum concurrent grants per PUT.
 pub const CHUNKS_OPEN_MAX: usize = 4;
-/// Ranges that a client may offer for one PUT to be read from.
+/// Maximum number of ranges in a pull-mode PUT.
 pub const PULL_RANGES_MAX: usize = 16;
-/// Parts named in one message.
+/// Maximum number of parts listed in one message.
 pub const PARTS_PER_MESSAGE_MAX: usize = 128;
-/// Messages with entries of a listing that the gateway may send ahead of the client's word.
+/// Maximum number of listing messages that the gateway may send before the client asks for more.
 pub const LIST_WINDOW_MAX: u32 = 16;
-/// The client's proof comes within so long after the connection stands, milliseconds.
+/// Time for the client to log in after connecting, milliseconds.
 pub const LOGIN_DEADLINE_MS: u64 = 5000;
-/// A session ends after so long, milliseconds: a signing key is one day's.
+/// Maximum session lifetime, milliseconds, since a signing key is valid for one day.
 pub const SESSION_MS_MAX: u64 = 24 * 3600 * 1000;
 /// Longest access key and region in a login, bytes.
 pub const NAME_BYTES_MAX: usize = crate::limits::ACCESS_KEY_BYTES_MAX;
 /// Longest session token in a login, bytes.
 pub const TOKEN_BYTES_MAX: usize = 12 << 10;
 
-/// Length of head and message with the padding that makes object bytes begin aligned.
+/// Returns the offset of the object bytes in a slot: the header and message, padded for alignment.
 pub const fn slot_body_offset(message_bytes: usize) -> usize {
     (HEADER_BYTES + message_bytes).next_multiple_of(SLOT_ALIGN_BYTES)
 }

@@ -1,5 +1,5 @@
-//! What a client asks.
-#![allow(clippy::large_enum_variant)] // A message lives from its decoder to whoever takes it apart, and is never kept.
+//! Messages from a client to a gateway.
+#![allow(clippy::large_enum_variant)] // Messages are consumed right after decoding, and never stored.
 
 use crate::{Checksum, ChecksumKind, DecodeError, ETag, Headers, Remote, Wire};
 use serde::{Deserialize, Serialize};
@@ -9,47 +9,44 @@ use zeroize::Zeroize as _;
 /// A message to a gateway.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum ToGateway {
-    /// Do this. As a SEND, or at the beginning of a slot with the bytes of a small object behind it.
+    /// A request, sent either as a SEND or at the start of a slot, followed by the bytes of a small object.
     Request {
-        /// Of no other request of this connection that is unanswered.
+        /// Unique among the connection's outstanding requests.
         id: u32,
-        /// What.
         request: Request,
     },
-    /// The bytes of a chunk that was granted are written.
+    /// The client has written a granted chunk.
     Written {
-        /// Of the PUT.
+        /// Request id of the PUT.
         id: u32,
-        /// As the grant numbered it.
+        /// The chunk number from the grant.
         chunk: u32,
     },
-    /// More of the list of parts that a [`Operation::CompleteUpload`] announced.
+    /// Continues the part list of an [`Operation::CompleteUpload`].
     MoreParts {
-        /// Of the request.
+        /// Request id.
         id: u32,
         /// At most [`super::PARTS_PER_MESSAGE_MAX`].
         parts: Vec<NamedPart>,
     },
-    /// The gateway may send so many more messages with entries of a listing.
+    /// Grants the gateway credit for more listing messages.
     MoreEntries {
-        /// Of the request.
+        /// Request id.
         id: u32,
-        /// How many more.
+        /// Number of additional messages allowed.
         messages: u32,
     },
-    /// A [`ToGateway::Request`] of an object that is encrypted by a key of the client's (SSE-C). Over encrypted connections alone, which no gateway
-    /// has that does not know this message.
+    /// A [`ToGateway::Request`] for an object encrypted with a customer key (SSE-C). Sent only over encrypted connections; every gateway that supports those also knows this message.
     RequestWithKey {
-        /// Of no other request of this connection that is unanswered.
+        /// Unique among the connection's outstanding requests.
         id: u32,
-        /// What; one that [takes a key](Request::takes_customer_key).
+        /// Must be a request that [takes a key](Request::takes_customer_key).
         request: Request,
-        /// The object's.
         key: CustomerKey,
     },
 }
 
-/// A key for AES-256 that only the client has (SSE-C): the cluster never stores it. It is never printed, and cleared when it is dropped.
+/// A customer-provided AES-256 key (SSE-C), which the cluster never stores. Hidden from `Debug`, and zeroed on drop.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CustomerKey(pub [u8; 32]);
 
@@ -69,26 +66,25 @@ impl Wire for ToGateway {
     const NAME: &'static str = "message to a gateway";
 }
 
-/// The message of these bytes.
+/// Decodes a message from a client.
 pub fn decode(bytes: &[u8]) -> Result<ToGateway, DecodeError> {
     ToGateway::from_bytes(bytes)
 }
 
-/// One request.
+/// An S3 request.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Request {
-    /// The bucket, and what is asked of [versions](super::Versions).
+    /// The bucket name, with an optional [version selector](super::VersionSelector).
     pub bucket: String,
-    /// The key; empty in a listing.
+    /// The object key; empty for a listing.
     pub key: String,
-    /// The bucket's owner, when the client insists (`x-amz-expected-bucket-owner`).
+    /// As in `x-amz-expected-bucket-owner`.
     pub expected_owner: Option<String>,
-    /// What to do.
     pub operation: Operation,
 }
 
 impl Request {
-    /// Whether it needs the key of an object that is encrypted by a [`CustomerKey`].
+    /// Whether the operation needs the [`CustomerKey`] of an SSE-C object.
     pub fn takes_customer_key(&self) -> bool {
         match self.operation {
             Operation::Head(_)
@@ -104,180 +100,161 @@ impl Request {
     }
 }
 
-/// What to do.
+/// An S3 operation and its parameters.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Operation {
-    /// What is known of an object.
+    /// Returns an object's metadata.
     Head(Read),
-    /// Write an object's bytes into the client's memory.
+    /// Writes an object's bytes into the client's memory.
     Get {
-        /// What of it.
         read: Read,
-        /// Where to; the bytes begin at its beginning. `None`: no bytes are expected, as of an empty object.
+        /// The destination, filled from its start. `None` if no bytes are expected, as for an empty object.
         into: Option<Remote>,
     },
-    /// Store an object.
+    /// Stores an object.
     Put {
-        /// Standard headers and user metadata, lower-case names.
+        /// Standard headers and user metadata, with lower-case names.
         headers: Headers,
-        /// What must hold of the object there.
         precondition: Precondition,
-        /// Its bytes.
         content: Content,
     },
-    /// Remove an object.
-    Delete {
-        /// What must hold of the object there.
-        precondition: Precondition,
-    },
-    /// List keys.
+    /// Deletes an object.
+    Delete { precondition: Precondition },
+    /// Lists keys.
     List {
-        /// Keys that begin with this.
         prefix: String,
-        /// Rolled up at this; empty: not.
+        /// Empty for no delimiter.
         delimiter: String,
-        /// Where to begin.
         from: From,
-        /// At most so many keys and common prefixes.
+        /// Maximum number of keys and common prefixes.
         limit: u64,
-        /// The gateway may send so many messages with entries before it is told to go on.
+        /// Number of listing messages that the gateway may send before it needs more credit.
         window: u32,
     },
-    /// Begin an upload.
+    /// Starts a multipart upload.
     CreateUpload {
-        /// As of a PUT.
+        /// As for `Put`.
         headers: Headers,
-        /// The kind of checksum, and whether it is one of the whole object.
+        /// The checksum algorithm, and whether it is a full-object checksum.
         checksum: Option<(ChecksumKind, bool)>,
     },
-    /// Store a part.
+    /// Stores a part.
     UploadPart {
-        /// As the answer to `CreateUpload` has it.
+        /// The upload id returned by `CreateUpload`.
         upload: String,
         /// 1 to 10,000.
         number: u32,
-        /// Its bytes.
         content: Content,
     },
-    /// Make the parts the object.
+    /// Completes a multipart upload.
     CompleteUpload {
-        /// The upload.
         upload: String,
-        /// How many parts it has, the first of them in `parts`; the rest comes as [`ToGateway::MoreParts`].
+        /// Total number of parts. Those beyond `parts` follow in [`ToGateway::MoreParts`].
         count: u32,
-        /// The first of them, ascending.
+        /// The first parts, in ascending order.
         parts: Vec<NamedPart>,
-        /// What must hold of the object there.
         precondition: Precondition,
-        /// The checksum of the whole.
+        /// Expected checksum of the completed object.
         checksum: Option<Checksum>,
-        /// Whether that is one of all bytes.
+        /// Whether that is a full-object checksum, as opposed to a composite one.
         full_object: Option<bool>,
-        /// The size of the whole.
+        /// Expected size of the completed object.
         size: Option<u64>,
     },
-    /// Let an upload go.
-    AbortUpload {
-        /// The upload.
-        upload: String,
-    },
+    /// Aborts a multipart upload.
+    AbortUpload { upload: String },
 }
 
-/// What of an object is wanted, and on which conditions.
+/// The range and conditions of a GET or HEAD.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Read {
-    /// Which bytes.
     pub range: Range,
-    /// What must hold of it.
     pub conditions: Conditions,
-    /// Of another object than this, all is wanted.
+    /// As in `If-Range`: if the object does not match, all of it is returned.
     pub if_range: Option<IfRange>,
 }
 
-/// Which bytes of an object.
+/// The bytes of an object to read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub enum Range {
-    /// All.
     #[default]
     All,
-    /// From the first, to before the second or to the end.
+    /// From the first offset up to the second (exclusive), or to the end.
     From(u64, Option<u64>),
-    /// The last so many.
+    /// A suffix of this length.
     Last(u64),
     /// A part of a multipart object, 1 to 10,000.
     Part(u32),
 }
 
-/// As HTTP's conditional headers (RFC 9110, section 13).
+/// HTTP conditional headers (RFC 9110, section 13).
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Conditions {
     /// `If-Match`
     pub matches: Option<Tag>,
     /// `If-None-Match`
     pub none_matches: Option<Tag>,
-    /// `If-Modified-Since`, seconds since 1970.
+    /// `If-Modified-Since`, in seconds since the Unix epoch.
     pub modified_since: Option<i64>,
-    /// `If-Unmodified-Since`, seconds since 1970.
+    /// `If-Unmodified-Since`, in seconds since the Unix epoch.
     pub unmodified_since: Option<i64>,
 }
 
-/// ETags, or any.
+/// The value of `If-Match` or `If-None-Match`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Tag {
     /// `*`
     Any,
-    /// One of these.
     OneOf(Vec<ETag>),
 }
 
-/// What a range is bound to.
+/// The value of `If-Range`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum IfRange {
-    /// This ETag.
+    /// The object has this ETag.
     Is(ETag),
-    /// Modified exactly then, seconds since 1970.
+    /// The object was last modified at exactly this time, in seconds since the Unix epoch.
     Date(i64),
 }
 
-/// What must hold of the object that is there when a write is applied.
+/// A condition on the existing object, checked when the write is applied.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub enum Precondition {
-    /// Anything.
+    /// Unconditional.
     #[default]
     None,
-    /// There is none (`If-None-Match: *`).
+    /// The object does not exist (`If-None-Match: *`).
     Absent,
-    /// There is one (`If-Match: *`).
+    /// The object exists (`If-Match: *`).
     Present,
-    /// It has one of these ETags (`If-Match`).
+    /// The object has one of these ETags (`If-Match`).
     Match(Vec<ETag>),
 }
 
-/// The bytes of an object or a part, and what the client says of them.
+/// Describes the body of an object or part.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Content {
-    /// How many.
+    /// Size in bytes.
     pub size: u64,
-    /// BLAKE3 of all of them: what binds them to this message's MAC.
+    /// BLAKE3 of the body, which binds it to this message's MAC.
     pub digest: [u8; 32],
-    /// Their MD5 (`Content-MD5`).
+    /// As in `Content-MD5`.
     pub md5: Option<[u8; 16]>,
-    /// A checksum, verified and kept.
+    /// A checksum to verify and store.
     pub checksum: Option<Checksum>,
-    /// The kind of checksum to compute and keep when none is given; `None` leaves it to the gateway (CRC-64/NVME).
+    /// The algorithm to use if no checksum is given; `None` selects the gateway's default (CRC-64/NVME).
     pub checksum_kind: Option<ChecksumKind>,
-    /// How they come.
     pub mode: TransferMode,
 }
 
-/// How the bytes of a PUT come.
+/// How the body of a PUT is transferred.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum TransferMode {
-    /// In the slot that this request lies in, after it.
+    /// In the request's slot, after the message.
     Inline,
-    /// Push: the gateway grants memory chunk by chunk ([`super::ToClient::WriteHere`]), the client writes there.
+    /// The gateway grants memory chunk by chunk ([`super::ToClient::WriteHere`]), and the client writes to it.
     Push,
-    /// Pull: the gateway reads them from these ranges, in order, all bytes of each.
+    /// The gateway reads these ranges completely, in order.
     Pull(Vec<Remote>),
 }
 
@@ -289,17 +266,15 @@ pub enum From {
     Start,
     /// After this key or common prefix.
     After(String),
-    /// Where an earlier one ended ([`super::Answer::Listed`]).
+    /// The continuation token of an earlier listing ([`super::Response::Listed`]).
     Token(String),
 }
 
-/// A part as the client names it to complete an upload.
+/// A part in a request to complete an upload.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct NamedPart {
     /// 1 to 10,000.
     pub number: u32,
-    /// Its ETag.
     pub etag: ETag,
-    /// Its checksum, where the client gives it.
     pub checksum: Option<Checksum>,
 }

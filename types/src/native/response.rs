@@ -1,5 +1,5 @@
-//! What a gateway answers.
-#![allow(clippy::large_enum_variant)] // A message lives from its decoder to whoever takes it apart, and is never kept.
+//! Messages from a gateway to a client.
+#![allow(clippy::large_enum_variant)] // Messages are consumed right after decoding, and never stored.
 
 use crate::{Checksum, ChecksumKind, DecodeError, ETag, Headers, Remote, Wire};
 use serde::{Deserialize, Serialize};
@@ -8,43 +8,39 @@ use std::fmt;
 /// A message to a client.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum ToClient {
-    /// The first after the login.
+    /// The first message after the login.
     Welcome(Welcome),
-    /// Memory for the next chunk of a PUT by push. Chunks are numbered from 0 and filled in that order: write all bytes that are left of
-    /// the object, or as many as there is room for, to its beginning, and say [`super::ToGateway::Written`].
+    /// Grants memory for the next chunk of a push-mode PUT. Chunks are numbered from 0 and filled in order. The client writes the object's remaining bytes, or as many as fit, to the start of the grant, and then sends [`super::ToGateway::Written`].
     WriteHere {
-        /// Of the PUT.
+        /// Request id of the PUT.
         id: u32,
-        /// Its number.
         chunk: u32,
-        /// Where.
         remote: Remote,
     },
-    /// Some of a listing, in order.
+    /// A batch of listing entries, in order.
     Entries {
-        /// Of the request.
+        /// Request id.
         id: u32,
-        /// At least one.
+        /// Never empty.
         entries: Vec<Entry>,
     },
-    /// The answer to a request, the last that is said of it. What was granted for it is the gateway's no more.
+    /// The final response to a request. The gateway no longer uses any memory granted for it.
     Reply {
-        /// Of the request.
+        /// Request id.
         id: u32,
-        /// The slot that the request came in, granted again: a credit. The old grant is dead.
+        /// A new grant for the slot in which the request arrived, which acts as a flow control credit. The old grant is revoked.
         slot: Option<Slot>,
-        /// What carries shards between the gateway and the nodes.
+        /// The provider that carries shards between the gateway and the nodes.
         fabric: String,
-        /// What was asked for, or why not.
         result: Result<Response, Refusal>,
     },
-    /// The gateway ends the connection; requests that are not answered may have happened.
+    /// The gateway is closing the connection. Outstanding requests may or may not have taken effect.
     Closing(Refusal),
-    /// As `Entries`, to who asked for [versions](super::Versions).
+    /// Like `Entries`, for a request with a [version selector](super::VersionSelector).
     Versions {
-        /// Of the request.
+        /// Request id.
         id: u32,
-        /// At least one.
+        /// Never empty.
         entries: Vec<VersionEntry>,
     },
 }
@@ -53,191 +49,172 @@ impl Wire for ToClient {
     const NAME: &'static str = "message to a client";
 }
 
-/// The message of these bytes.
+/// Decodes a message from a gateway.
 pub fn decode(bytes: &[u8]) -> Result<ToClient, DecodeError> {
     ToClient::from_bytes(bytes)
 }
 
-/// What a client may do, besides what the protocol's limits say.
+/// The connection's parameters, in addition to the protocol's fixed limits.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Welcome {
-    /// The slots, each good for one request.
+    /// Each slot can take one request.
     pub slots: Vec<Slot>,
-    /// Requests that may be unanswered at once.
+    /// Maximum number of outstanding requests.
     pub requests_max: u32,
-    /// What carries this connection: `shm`, `tcp` or `verbs`.
+    /// The provider of this connection: `shm`, `tcp` or `verbs`.
     pub carrier: String,
 }
 
-/// Memory that a client may write one request to, with immediate data = `index`.
+/// Gateway memory to which a client may WRITE one request, with `index` as the immediate data.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Slot {
-    /// Its number.
     pub index: u16,
-    /// Where it is.
     pub remote: Remote,
 }
 
-/// What was asked for.
+/// The result of a successful request.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Response {
-    /// Of a HEAD.
+    /// Response to a HEAD.
     Object {
-        /// The object.
         object: ObjectInfo,
-        /// The range that a GET would bring, first and past the last.
+        /// The half-open byte range that a GET would return.
         range: (u64, u64),
     },
-    /// Of a GET: the bytes are in the client's memory.
+    /// Response to a GET. The bytes are already in the client's memory.
     Read {
-        /// The object.
         object: ObjectInfo,
-        /// The range, first and past the last: so many bytes were written.
+        /// The half-open byte range that was written.
         range: (u64, u64),
-        /// BLAKE3 of them.
+        /// BLAKE3 of those bytes.
         digest: [u8; 32],
     },
-    /// Of a GET or HEAD: a condition says that the client has it already.
-    NotModified {
-        /// The object.
-        object: ObjectInfo,
-    },
-    /// Of a PUT or a part: durable, and visible.
+    /// Response to a conditional GET or HEAD when the client's copy is current.
+    NotModified { object: ObjectInfo },
+    /// Response to a PUT or part upload, which is now durable and visible.
     Stored {
-        /// Its ETag.
         etag: ETag,
-        /// Its checksums, verified or computed.
+        /// The checksums that were verified or computed.
         checksums: Vec<Checksum>,
     },
-    /// Gone, or was not there.
+    /// The object was deleted, or did not exist.
     Deleted,
-    /// Of a listing, after its entries.
+    /// Ends a listing, after its entries.
     Listed {
-        /// Keys and common prefixes that were sent.
+        /// Number of keys and common prefixes sent.
         entries: u64,
-        /// Where to go on, when there is more.
+        /// Continuation token, if the listing is truncated.
         next: Option<String>,
     },
-    /// The upload is open.
+    /// A multipart upload was created.
     UploadCreated {
-        /// Its id.
+        /// The upload id.
         upload: String,
     },
-    /// The parts are an object.
+    /// A multipart upload was completed.
     Completed {
-        /// Its ETag.
         etag: ETag,
-        /// Its checksum; not told when it had been completed before.
+        /// Omitted if the upload had already been completed.
         checksum: Option<Checksum>,
     },
-    /// The upload is gone.
+    /// A multipart upload was aborted.
     Aborted,
-    /// As `Stored`, to who asked for [versions](super::Versions).
+    /// Like `Stored`, for a request with a [version selector](super::VersionSelector).
     VersionStored {
-        /// Its ETag.
         etag: ETag,
-        /// Its checksums, verified or computed.
+        /// The checksums that were verified or computed.
         checksums: Vec<Checksum>,
-        /// What the version is called; `None` in a bucket that keeps none.
+        /// The version id; `None` in an unversioned bucket.
         version: Option<String>,
     },
-    /// As `Deleted`, to who asked for versions.
+    /// Like `Deleted`, for a request with a version selector.
     VersionDeleted {
-        /// The marker that was made, or the version that is gone; `None` in a bucket that keeps none.
+        /// The id of the new delete marker or of the deleted version; `None` in an unversioned bucket.
         version: Option<String>,
-        /// Whether that is a marker.
+        /// Whether `version` is a delete marker.
         is_marker: bool,
     },
-    /// As `Completed`, to who asked for versions.
+    /// Like `Completed`, for a request with a version selector.
     VersionCompleted {
-        /// Its ETag.
         etag: ETag,
-        /// Its checksum; not told when it had been completed before.
+        /// Omitted if the upload had already been completed.
         checksum: Option<Checksum>,
-        /// What the version is called; `None` in a bucket that keeps none.
+        /// The version id; `None` in an unversioned bucket.
         version: Option<String>,
     },
 }
 
-/// What is known of an object.
+/// An object's metadata.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ObjectInfo {
-    /// Its size, bytes.
+    /// Size in bytes.
     pub size: u64,
-    /// Its ETag.
     pub etag: ETag,
-    /// Milliseconds since 1970.
+    /// Milliseconds since the Unix epoch.
     pub modified_ms: u64,
-    /// What was stored beside it.
+    /// Standard headers and user metadata.
     pub headers: Headers,
-    /// What is known of its bytes.
     pub checksums: Vec<Checksum>,
-    /// The number of its parts, where a part was asked for.
+    /// The object's part count, if a part was requested.
     pub parts: Option<u32>,
 }
 
-/// The header, among those that answers have of an object, that says which version it is.
+/// The response header that holds the version id.
 const VERSION_ID: &str = "x-amz-version-id";
 
 impl ObjectInfo {
-    /// What the version is called, where its bucket keeps versions.
+    /// Returns the version id, if the bucket is versioned.
     pub fn version_id(&self) -> Option<&str> {
         self.headers.get(VERSION_ID)
     }
 }
 
-/// One line of a listing.
+/// An entry of an object listing.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Entry {
-    /// An object.
     Object {
-        /// Its key.
         key: String,
-        /// Its size, bytes.
+        /// Size in bytes.
         size: u64,
-        /// Its ETag.
         etag: ETag,
-        /// Milliseconds since 1970.
+        /// Milliseconds since the Unix epoch.
         modified_ms: u64,
         /// The kinds of its checksums.
         checksums: Vec<ChecksumKind>,
     },
-    /// What several keys have in common, up to the delimiter and with it.
+    /// A prefix shared by several keys, up to and including the delimiter.
     CommonPrefix(String),
 }
 
-/// One line of a listing of versions.
+/// An entry of a version listing.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum VersionEntry {
-    /// A version or a delete marker: the newest of a key first.
+    /// A version or delete marker. A key's versions are listed newest first.
     Version {
-        /// Its key.
         key: String,
-        /// What it is called.
+        /// The version id.
         version: String,
-        /// It is the newest of its key.
+        /// Whether this is the newest version of its key.
         is_latest: bool,
-        /// It says that the object was deleted, and has no bytes.
+        /// Whether this is a delete marker.
         is_marker: bool,
-        /// Its size, bytes.
+        /// Size in bytes.
         size: u64,
-        /// Its ETag.
         etag: ETag,
-        /// Milliseconds since 1970.
+        /// Milliseconds since the Unix epoch.
         modified_ms: u64,
     },
-    /// What several keys have in common, up to the delimiter and with it.
+    /// A prefix shared by several keys, up to and including the delimiter.
     CommonPrefix(String),
 }
 
-/// Why not.
+/// An error response.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Refusal {
-    /// S3's error code, as over HTTP.
+    /// The S3 error code, as over HTTP.
     pub code: String,
-    /// The text, as over HTTP.
+    /// The error message, as over HTTP.
     pub message: String,
-    /// Whether it helps to ask again.
     pub retry: Retry,
 }
 
@@ -247,13 +224,13 @@ impl fmt::Display for Refusal {
     }
 }
 
-/// Whether it helps to ask again.
+/// Whether a failed request can be retried.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Retry {
-    /// No: the same request gets the same answer.
+    /// A retry would fail in the same way.
     Never,
-    /// Nothing happened; later it may go well.
+    /// The request had no effect, and a later retry may succeed.
     Later,
-    /// It happened as a whole or not at all, and the gateway does not know which.
+    /// The request took effect completely or not at all, and the gateway does not know which.
     OutcomeUnknown,
 }

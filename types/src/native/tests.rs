@@ -1,4 +1,4 @@
-//! The native protocol's codecs: what goes in comes out, and nothing else gets through.
+//! Tests that the native protocol's codecs round-trip valid messages and reject everything else.
 #![cfg(test)]
 
 use super::login::{Secrets, SigningKey, TransportBinding, day_number, format_date, transport_code};

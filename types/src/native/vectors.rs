@@ -1,4 +1,4 @@
-//! The test vectors of the native protocol in docs/PROTOCOL.md, made by the code from the inputs that the document names.
+//! Computes the native protocol's test vectors from the inputs given in docs/PROTOCOL.md, and compares them with the document.
 #![cfg(test)]
 
 use super::document::{assert_documented, vector};
@@ -70,7 +70,7 @@ fn rejected() -> ToClient {
     ToClient::Reply { id: 2, slot: None, fabric: String::new(), result: Err(error) }
 }
 
-/// Frames of one direction, in order.
+/// Seals consecutive messages of one direction.
 fn frames(key: [u8; 32], messages: &[Vec<u8>]) -> Vec<Vec<u8>> {
     let mut sealer = Sealer::new(key);
     let seal = |message: &Vec<u8>| {

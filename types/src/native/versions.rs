@@ -1,24 +1,24 @@
-//! What a request asks of versions. It stands behind the bucket's name, as in a URL: `photos?versions`, `photos?versionId=…`.
+//! The version selector of a request, appended to the bucket name as in a URL: `photos?versions`, `photos?versionId=…`.
 //!
-//! No bucket has such a name. So a gateway that knows no versions refuses the request with `InvalidBucketName`, and the connection goes on.
+//! This form is not a valid bucket name, so a gateway without versioning responds with `InvalidBucketName` and keeps the connection open.
 
 const VERSIONS_QUERY: &str = "versions";
 const VERSION_ID_QUERY: &str = "versionId=";
 
-/// What a request asks of versions.
+/// Selects the object versions that a request applies to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum VersionSelector<'a> {
-    /// Nothing: it is of the current object.
+    /// The current version.
     #[default]
     None,
-    /// The same, and the answer to a change says which version it made; a listing has all of them.
+    /// The current version, with version ids in the responses to writes. A listing returns all versions.
     Report,
-    /// It is of this version.
+    /// The version with this id.
     Id(&'a str),
 }
 
 impl<'a> VersionSelector<'a> {
-    /// The bucket of a request that asks so.
+    /// Returns the request's bucket field with this selector appended.
     pub fn append_to(self, bucket: &str) -> String {
         match self {
             Self::None => bucket.to_owned(),
@@ -27,7 +27,7 @@ impl<'a> VersionSelector<'a> {
         }
     }
 
-    /// The bucket's name alone, and what is asked. Other words behind a name stay with it, and make it one that no bucket has.
+    /// Splits a bucket field into the name and the selector. An unknown suffix stays in the name, which makes it invalid.
     pub fn split(bucket: &'a str) -> (&'a str, Self) {
         let query = |(name, query): (&'a str, &'a str)| match query.strip_prefix(VERSION_ID_QUERY) {
             Some(id) => Some((name, Self::Id(id))),

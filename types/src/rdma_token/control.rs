@@ -1,8 +1,8 @@
-//! The words of the control requests: how a connection or a transfer is agreed on, both ends.
+//! Control messages that negotiate a connection or a transfer, for both client and gateway.
 //!
-//! Each is read from, and written as, headers of a request or an answer without a body.
+//! Each is encoded in the headers of an HTTP request or response without a body.
 //!
-//! | request | asks | is answered with |
+//! | path | request | response |
 //! |---|---|---|
 //! | `/.s3rdma-rc/connect` | [`Connect`] | [`Connected`] |
 //! | `/.hipobj-rc/prepare` | [`Prepare`] | [`Connected`], with memory for a PUT |
@@ -20,32 +20,32 @@ pub const HIPOBJ_BYTES_MAX: u64 = (1 << 31) - 1;
 /// Headers to send.
 pub type HeaderList = Vec<(&'static str, String)>;
 
-/// Why the words of a control request, or of its answer, mean nothing.
+/// Why the headers of a control request or response are invalid.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum ControlError {
-    /// It speaks another protocol.
+    /// The protocol header is missing or names another protocol.
     #[error("x-amz-rdma-protocol must be hipobj-rc-v2")]
     Protocol,
     /// A header is missing.
     #[error("missing header {0}")]
     Missing(&'static str),
-    /// A header says something else than it has to.
+    /// A header has an invalid value.
     #[error("invalid header {0}: expected {1}")]
     Malformed(&'static str, &'static str),
-    /// The descriptor is none.
+    /// A descriptor is invalid.
     #[error(transparent)]
     Token(#[from] TokenError),
-    /// A queue pair of another transport.
+    /// The queue pair does not use RC transport.
     #[error("the queue pair uses DC transport, but only reliable connections (RC) are supported here")]
     NotReliable,
 }
 
 /// Looks up a header.
 pub trait HeaderLookup {
-    /// Its value; `None` also when that is no text.
+    /// Returns the header's value, or `None` if it is missing or not text.
     fn header(&self, name: &str) -> Option<&str>;
 
-    /// Its value, or that it is missing.
+    /// Returns the header's value, or an error if it is missing.
     fn required(&self, name: &'static str) -> Result<&str, ControlError> {
         self.header(name).ok_or(ControlError::Missing(name))
     }
@@ -57,40 +57,36 @@ impl HeaderLookup for [(&str, String)] {
     }
 }
 
-/// A client's queue pair, to be connected for many transfers.
+/// Asks to connect a client's queue pair for many transfers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Connect {
-    /// The queue pair.
     pub queue_pair: QueuePairToken,
-    /// Where its sequence begins.
+    /// The client's initial packet sequence number.
     pub psn: Psn,
 }
 
 impl Connect {
-    /// Reads it.
     pub fn from_headers(headers: &(impl HeaderLookup + ?Sized)) -> Result<Self, ControlError> {
         Ok(Self { queue_pair: rc_queue_pair(headers)?, psn: headers.required(PSN)?.parse()? })
     }
 
-    /// Writes it.
     pub fn to_headers(&self) -> HeaderList {
         vec![(TOKEN, self.queue_pair.to_string()), (PSN, self.psn.to_string())]
     }
 }
 
-/// The gateway's end of what was asked for.
+/// The gateway's response to `Connect` or `Prepare`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Connected {
-    /// What it is called from now on.
+    /// Identifies the connection or transfer in later requests.
     pub session: SessionId,
-    /// The gateway's queue pair; of a PUT by `hipobj-rc-v2`, with the memory to write to.
+    /// The gateway's queue pair. For a `hipobj-rc-v2` PUT, includes the memory to write to.
     pub queue_pair: QueuePairToken,
-    /// Where its sequence begins.
+    /// The gateway's initial packet sequence number.
     pub psn: Psn,
 }
 
 impl Connected {
-    /// Reads it.
     pub fn from_headers(headers: &(impl HeaderLookup + ?Sized)) -> Result<Self, ControlError> {
         let reply = headers.required(REPLY)?.strip_prefix("200:");
         let queue_pair =
@@ -99,7 +95,6 @@ impl Connected {
         Ok(Self { session, queue_pair, psn })
     }
 
-    /// Writes it.
     pub fn to_headers(&self) -> HeaderList {
         vec![
             (SESSION, self.session.to_string()),
@@ -108,7 +103,7 @@ impl Connected {
         ]
     }
 
-    /// Writes it as the answer to [`Prepare`].
+    /// Returns the headers of a response to [`Prepare`].
     pub fn to_prepare_headers(&self) -> HeaderList {
         let mut headers = self.to_headers();
         headers.push((PROTOCOL, HIPOBJ_RC_V2.to_owned()));
@@ -121,36 +116,32 @@ impl Connected {
     }
 }
 
-/// Which way the bytes go.
+/// The direction of a transfer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Op {
-    /// From the store.
     Get,
-    /// To the store.
     Put,
 }
 
-/// One transfer, as it is announced.
+/// Announces one transfer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Prepare {
     /// The client's queue pair.
     pub queue_pair: QueuePairToken,
-    /// Where its sequence begins.
+    /// The client's initial packet sequence number.
     pub psn: Psn,
-    /// What the immediate data that ends the transfer will be.
+    /// The immediate data that will mark the end of the transfer.
     pub cookie: u32,
-    /// Which way.
     pub op: Op,
     /// `/bucket/key`, percent-encoded, with a query for a part.
     pub target: String,
-    /// How many bytes: not zero, and no more than the protocol allows.
+    /// Size of the transfer, from 1 to `HIPOBJ_BYTES_MAX`.
     pub bytes: u64,
-    /// Where in the object they begin.
+    /// Offset within the object.
     pub offset: u64,
 }
 
 impl Prepare {
-    /// Reads it.
     pub fn from_headers(headers: &(impl HeaderLookup + ?Sized)) -> Result<Self, ControlError> {
         check_hipobj_protocol(headers)?;
         let op = match headers.required(OP)? {
@@ -177,7 +168,6 @@ impl Prepare {
         })
     }
 
-    /// Writes it.
     pub fn to_headers(&self) -> HeaderList {
         let op = if self.op == Op::Get { "GET" } else { "PUT" };
         vec![
@@ -193,23 +183,21 @@ impl Prepare {
     }
 }
 
-/// The client's end of a transfer stands.
+/// Signals that the client's end of a transfer is ready.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Ready {
-    /// Which transfer.
     pub session: SessionId,
-    /// As announced.
+    /// The cookie from `Prepare`.
     pub cookie: u32,
-    /// The client's queue pair, if it was not named before.
+    /// The client's queue pair number, if it was not given before.
     pub queue_pair: Option<u32>,
-    /// Where the client's memory begins; of a GET only.
+    /// Address of the client's memory; only for a GET.
     pub address: u64,
-    /// Its key.
+    /// Remote key of that memory.
     pub key: u32,
 }
 
 impl Ready {
-    /// Reads it.
     pub fn from_headers(headers: &(impl HeaderLookup + ?Sized)) -> Result<Self, ControlError> {
         check_hipobj_protocol(headers)?;
         let number = |name, digits: usize, expected| match headers.header(name) {
@@ -230,7 +218,6 @@ impl Ready {
         })
     }
 
-    /// Writes it.
     pub fn to_headers(&self) -> HeaderList {
         let mut headers = vec![
             (PROTOCOL, HIPOBJ_RC_V2.to_owned()),
@@ -244,12 +231,12 @@ impl Ready {
     }
 }
 
-/// Which session is to end.
+/// Parses the session header of a request that ends a session.
 pub fn session(headers: &(impl HeaderLookup + ?Sized)) -> Result<SessionId, ControlError> {
     Ok(headers.required(SESSION)?.parse()?)
 }
 
-/// Whether the client means this protocol.
+/// Checks that the request uses `hipobj-rc-v2`.
 pub fn check_hipobj_protocol(headers: &(impl HeaderLookup + ?Sized)) -> Result<(), ControlError> {
     if headers.header(PROTOCOL) == Some(HIPOBJ_RC_V2) { Ok(()) } else { Err(ControlError::Protocol) }
 }

@@ -1,4 +1,4 @@
-//! The three descriptors, field by field.
+//! Formats of the three memory descriptors.
 //!
 //! ```text
 //! cuObject   ADDRESS(16):SIZE(8):RKEY(8):LID(4):DCTN(6):HAS_GID(1):GID(32)                    81 characters
@@ -12,28 +12,25 @@ use super::{Hexadecimal, SessionId, TokenError, parse_hex, parse_hex_bytes};
 use std::fmt;
 use std::str::FromStr;
 
-/// Memory of a client, and the dynamically connected target that leads to it. Only devices of one vendor have such.
+/// A client's memory, and the dynamically connected (DC) target through which it is reached. Only one vendor's devices support DC.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DcDescriptor {
-    /// Where the memory begins.
     pub address: u64,
-    /// Its length, bytes.
     pub bytes: u32,
-    /// Its key.
+    /// The remote key.
     pub key: u32,
     /// The port's local identifier.
     pub lid: u16,
     /// The target's number: 24 bits.
     pub target: u32,
-    /// The port's GID, when it is said to have one.
+    /// The port's GID, if the GID flag is set.
     pub gid: Option<[u8; 16]>,
-    /// Address and length of the buffer as older clients append them.
+    /// The buffer address and length that older clients append.
     pub appended: Option<(u64, u64)>,
 }
 
 impl DcDescriptor {
-    /// The memory of one request, where it begins and how long it is; `None` when there is none. What older clients append is a part of a larger
-    /// registration, which the rest describes.
+    /// Returns the address and length of the request's buffer, or `None` if it is empty or overflows. An appended buffer is used only if it lies within the registration that the other fields describe.
     pub fn buffer(&self) -> Option<(u64, u64)> {
         let all = (self.address, u64::from(self.bytes));
         let end = |(address, bytes): (u64, u64)| address.checked_add(bytes.checked_sub(1)?);
@@ -96,20 +93,18 @@ impl fmt::Display for DcDescriptor {
     }
 }
 
-/// Memory of a client that is connected.
+/// Memory of a client with an established RC connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RcToken {
-    /// The connection.
     pub session: SessionId,
-    /// Where the memory begins.
     pub address: u64,
-    /// Its length, bytes: of a PUT, all that is stored. Not zero.
+    /// Length in bytes, never zero. For a PUT, this is the object size.
     pub bytes: u64,
-    /// Its key.
+    /// The remote key.
     pub key: u32,
 }
 
-/// After the prefix `rc:`.
+/// The `rc:` prefix is optional.
 impl FromStr for RcToken {
     type Err = TokenError;
 
@@ -143,46 +138,41 @@ impl fmt::Display for RcToken {
     }
 }
 
-/// How a queue pair is connected.
+/// The transport type of a queue pair.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Transport {
-    /// Dynamically.
+    /// Dynamically connected.
     Dc,
-    /// Reliably, to one other.
+    /// Reliable connection.
     Rc,
 }
 
-/// A queue pair, and memory that it leads to where there is any.
+/// A queue pair, and optionally memory that is accessible through it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct QueuePairToken {
-    /// How it is connected.
     pub transport: Transport,
-    /// Its number.
     pub number: u32,
-    /// The GID that it is reached at.
     pub gid: [u8; 16],
-    /// The key of the memory.
+    /// The remote key of the memory.
     pub key: u32,
-    /// Where the memory begins.
     pub address: u64,
-    /// Its length, bytes.
     pub bytes: u64,
     /// The device's port.
     pub port: u8,
-    /// The port's local identifier, where it has one.
+    /// The port's local identifier, if it has one.
     pub lid: u16,
 }
 
 impl QueuePairToken {
-    /// Its length as text.
+    /// Length of the text form.
     pub const DIGITS: usize = 88;
 
-    /// A queue pair that is connected reliably, without memory.
+    /// Creates a token for an RC queue pair, without memory.
     pub fn new(number: u32, gid: [u8; 16], port: u8, lid: u16) -> Self {
         Self { transport: Transport::Rc, number, gid, key: 0, address: 0, bytes: 0, port, lid }
     }
 
-    /// Whether it says nothing: some clients mean the server's own device by that.
+    /// Whether the GID is all zeros, which some clients use to mean the server's own device.
     pub fn is_blank(&self) -> bool {
         self.gid == [0; 16]
     }

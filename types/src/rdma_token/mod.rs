@@ -1,11 +1,8 @@
-//! S3 over RDMA by HTTP headers: the descriptors that clients of several vendors send in `x-amz-rdma-token`, and the words by which
-//! a reliable connection is agreed on beforehand.
+//! S3 over RDMA by HTTP headers: the descriptors that several vendors' clients send in `x-amz-rdma-token`, and the control messages that set up a reliable connection beforehand.
 //!
-//! Read from public sources (NVIDIA's cuObject documents, NooBaa's design, AMD's hipObject, elbencho's `tools/s3rdma`); where these
-//! differ, what all of them send is taken. Numbers are hexadecimal unless a field says otherwise; lower case is written, either is
-//! read. Nothing in here does I/O, and no decoder panics or allocates more than what it was given.
+//! The formats are taken from public sources (NVIDIA's cuObject documents, NooBaa's design, AMD's hipObject, elbencho's `tools/s3rdma`). Where these differ, all variants are accepted. Numbers are hexadecimal unless noted, written in lower case and read in either case. This module does no I/O, and no decoder panics or allocates more than the size of its input.
 //!
-//! Invariant: what decodes encodes to a text that decodes to the same again.
+//! Invariant: every decoded value round-trips through its text form.
 
 pub mod control;
 mod descriptor;
@@ -20,36 +17,35 @@ use std::fmt;
 use std::str::FromStr;
 use thiserror::Error;
 
-/// A descriptor that names memory of a client, or a queue pair of it.
+/// A descriptor of a client's memory or queue pair.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Token {
-    /// cuObject's: memory that is reached over dynamically connected transport.
+    /// cuObject's format: memory reached over DC transport.
     Dc(DcDescriptor),
-    /// Memory that is reached over a connection that stands.
+    /// Memory reached over an established RC connection.
     Rc(RcToken),
-    /// libfabric's, as clients of Ceph send it: `ADDRESS:SIZE:ofi1:WIRE:ENDPOINT:KEY`, whose third field is of any version. It is not taken apart.
+    /// libfabric's format, as sent by Ceph clients: `ADDRESS:SIZE:ofi1:WIRE:ENDPOINT:KEY`, with any version in the third field. Kept unparsed.
     Fabric(String),
-    /// hipObject's: a queue pair. By itself it is no connection. The pair is the buffer's address and length, where they are appended.
+    /// hipObject's format: a queue pair that is not connected yet, and the buffer's address and length if appended.
     QueuePair(QueuePairToken, Option<(u64, u64)>),
 }
 
-/// What is wrong with a descriptor.
+/// Why a descriptor is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum TokenError {
-    /// It has none of the forms that are known.
+    /// It matches no known format.
     #[error(
         "unrecognized RDMA descriptor ({characters} characters in {fields} fields): expected cuObject's format (81 or 115 characters), rc:CONNECTION:ADDRESS:SIZE:RKEY, or hipObject's 88 digits"
     )]
     Form {
-        /// Its length.
         characters: usize,
-        /// Parts between colons.
+        /// Number of colon-separated fields.
         fields: usize,
     },
-    /// A field is not what it has to be.
+    /// A field has an invalid value.
     #[error("invalid {0} in the descriptor: expected {1}")]
     Field(&'static str, &'static str),
-    /// The memory has no bytes, or ends beyond the address space.
+    /// The buffer is empty, or extends beyond the address space.
     #[error("the descriptor's buffer is empty or extends beyond the address space")]
     Range,
 }
@@ -90,7 +86,7 @@ impl fmt::Display for Token {
     }
 }
 
-/// `ADDRESS:SIZE`.
+/// Parses `ADDRESS:SIZE`.
 fn parse_buffer(text: &str) -> Result<(u64, u64), TokenError> {
     let (address, bytes) = text.split_once(':').ok_or(TokenError::Field("buffer", "ADDRESS:SIZE"))?;
     let number =
@@ -98,13 +94,13 @@ fn parse_buffer(text: &str) -> Result<(u64, u64), TokenError> {
     Ok((number("address", address)?, number("size", bytes)?))
 }
 
-/// A number of so many hexadecimal digits.
+/// Parses a hexadecimal number whose digit count is within `digits`.
 pub(crate) fn parse_hex(text: &str, digits: std::ops::RangeInclusive<usize>) -> Option<u64> {
     let is_number = digits.contains(&text.len()) && text.bytes().all(|digit| digit.is_ascii_hexdigit());
     is_number.then(|| u64::from_str_radix(text, 16).ok()).flatten()
 }
 
-/// Exactly so many bytes in hexadecimal.
+/// Parses exactly `N` hexadecimal bytes.
 pub(crate) fn parse_hex_bytes<const N: usize>(text: &str) -> Option<[u8; N]> {
     if text.len() != 2 * N {
         return None;
@@ -116,7 +112,7 @@ pub(crate) fn parse_hex_bytes<const N: usize>(text: &str) -> Option<[u8; N]> {
     Some(bytes)
 }
 
-/// Bytes in lower-case hexadecimal.
+/// Displays bytes in lower-case hexadecimal.
 pub(crate) struct Hexadecimal<'a>(pub(crate) &'a [u8]);
 
 impl fmt::Display for Hexadecimal<'_> {
@@ -125,7 +121,7 @@ impl fmt::Display for Hexadecimal<'_> {
     }
 }
 
-/// The name of a connection or of a transfer that was agreed on: random, of one user.
+/// Identifies a negotiated connection or transfer. Random, and bound to one user.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct SessionId(pub [u8; 16]);
 
@@ -145,23 +141,22 @@ impl fmt::Display for SessionId {
 
 impl fmt::Debug for SessionId {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // Whoever sees a log must not have the whole of it.
+        // Keep the full id out of logs.
         let [first, second, ..] = self.0;
         write!(out, "SessionId({first:02x}{second:02x}…)")
     }
 }
 
-/// A first packet sequence number: 24 bits, not zero.
+/// An initial packet sequence number: 24 bits, never zero.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Psn(u32);
 
 impl Psn {
-    /// Of any number: its low 24 bits, or 1 where these are zero.
+    /// Takes the low 24 bits of `number`, or 1 if they are zero.
     pub fn new(number: u32) -> Self {
         Self((number & 0xff_ffff).max(1))
     }
 
-    /// The number.
     pub fn get(self) -> u32 {
         self.0
     }

@@ -1,4 +1,4 @@
-//! Descriptors and control words: what goes in comes out, what clients send is understood, and nothing else gets through.
+//! Tests that descriptors and control messages round-trip, that real clients' formats are accepted, and that invalid input is rejected.
 #![cfg(test)]
 
 use super::control::{Connect, Connected, ControlError, HeaderList, Op, Prepare, Ready};
@@ -144,12 +144,12 @@ fn dc_descriptor_yields_request_buffer() {
     assert_eq!(buffer(""), all);
     assert_eq!(buffer(":00007f12a4000000:0000000000100000"), all);
     assert_eq!(buffer(":00007f12a4001000:0000000000002000"), Some((0x7f12_a400_1000, 0x2000)));
-    // An address that the device knows under another one.
+    // An appended buffer outside the registration is ignored.
     for out_of_range in [":0000000000001000:0000000000002000", ":00007f12a4001000:0000000000100000"] {
         assert_eq!(buffer(out_of_range), all, "{out_of_range}");
     }
     assert_eq!(buffer(":00007f12a4001000:0000000000000000"), all);
-    // No bytes, and an end beyond the address space.
+    // An empty buffer, and one that ends beyond the address space.
     for invalid in [DC.replace(":00100000:", ":00000000:"), DC.replace("00007f12a4", "ffffffffff")] {
         let invalid = invalid.replace("ffffffffff000000", "ffffffffffff0000");
         let Ok(Token::Dc(descriptor)) = invalid.parse() else { panic!("{invalid}") };
@@ -236,7 +236,7 @@ fn invalid_control_requests_report_the_error() {
     assert_eq!(with(TOKEN, Some(DC)), Err(ControlError::NotReliable));
     let dc_pair = format!("00{}", &prepare.queue_pair.to_string()[2..]);
     assert_eq!(with(TOKEN, Some(&dc_pair)), Err(ControlError::NotReliable));
-    // All zeros: the gateway's own device.
+    // All zeros means the gateway's own device.
     assert!(with(TOKEN, Some(&"0".repeat(88))).is_ok_and(|prepare| prepare.queue_pair.is_blank()));
     let reply = [(REPLY, "501".to_owned())];
     assert!(matches!(Connected::from_headers(&reply[..]), Err(ControlError::Malformed(REPLY, _))));

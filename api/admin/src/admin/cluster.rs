@@ -1,4 +1,4 @@
-//! How the cluster fares, and what its buckets hold.
+//! Admin endpoints for the cluster overview and bucket usage.
 
 use super::super::call::Parameters;
 use super::super::response::ApiError;
@@ -18,18 +18,18 @@ use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 
-/// An overview is told to all who ask within this time.
+/// Minimum time for which an overview is cached.
 const OVERVIEW_TTL: Duration = Duration::from_secs(1);
-/// And within so many times as long as it took to get it: those of large clusters cost something. An error is told to those alone who waited.
+/// An overview is also cached for this multiple of the time it took to collect, since that is expensive in large clusters. An error is returned only to the requests that were waiting for it.
 const OVERVIEW_TTL_FACTOR: u32 = 3;
-/// Buckets in an answer, unless said otherwise.
+/// Default number of buckets per page.
 const BUCKETS_DEFAULT: usize = 1000;
-/// And at most.
+/// Maximum number of buckets per page.
 const BUCKETS_MAX: usize = 10_000;
 
 type OverviewResult = Result<Arc<Value>, ApiError>;
 
-/// The newest overview, got once for all who ask at the same time.
+/// Caches the cluster overview, and shares one collection among concurrent requests.
 #[derive(Default)]
 pub struct OverviewCache(Mutex<Option<CachedOverview>>);
 
@@ -40,18 +40,18 @@ struct CachedOverview {
 }
 
 impl OverviewCache {
-    /// How the cluster fares, as of a moment ago.
+    /// Returns the cached overview, or collects a new one if it has expired.
     pub async fn newest(&self, metadata: &Metadata, config: &Arc<Config>) -> OverviewResult {
         let called_at = Instant::now();
         let mut cached = self.0.lock().await;
-        // Who waited while it was got has that one, also when it is an error: each may take long.
+        // Requests that waited for a collection share its result, even an error, because each attempt may be slow.
         if let Some(cached) =
             cached.as_ref().filter(|cached| cached.expires_at > called_at || cached.fetched_at > called_at)
         {
             return cached.result.clone();
         }
         let (client, config, started) = (metadata.clone(), config.clone(), Instant::now());
-        // What would move is computed for it, which takes long in large clusters: other requests go on.
+        // The overview computes pending data movement, which is slow in large clusters, so keep it off the async workers.
         let task = spawn_blocking(move || {
             let overview = Handle::current().block_on(Overview::collect(&client, ScanDepth::Quick))?;
             let mut overview_json = overview.as_json();
@@ -72,7 +72,7 @@ impl OverviewCache {
         overview_json
     }
 
-    /// Something was changed: the next one is got anew.
+    /// Discards the cached overview after a change to the cluster.
     pub async fn invalidate(&self) {
         *self.0.lock().await = None;
     }
@@ -84,7 +84,7 @@ impl From<ReportError> for ApiError {
     }
 }
 
-/// What buckets hold, and what they may, by their names.
+/// Returns a page of per-bucket usage and quotas, ordered by bucket name.
 pub async fn usage(metadata: &Metadata, config: &Config, parameters: &Parameters) -> Result<Value, ApiError> {
     let max_buckets = limit(parameters, BUCKETS_DEFAULT, BUCKETS_MAX)?;
     let after = parameters.get("after").map(BucketName::new).transpose();

@@ -1,6 +1,6 @@
-//! `/-/admin/v1/…`: the cluster as its operators see it, and what they order, as JSON.
+//! `/-/admin/v1/…`: the JSON API for cluster status and operator actions.
 //!
-//! Requests are signed as those of IAM are, for the service `tenfour`. Policies alone say who may: owning buckets gives nobody a right here.
+//! Requests are signed like IAM requests, with the service name `tenfour`. Only policies grant access; owning buckets confers no permissions here.
 
 mod cluster;
 mod node_actions;
@@ -29,21 +29,21 @@ use tenfour_ops::audit::AuditLog;
 use tenfour_ops::explain::{ExplainQuery, explain};
 use tenfour_ops::requester::{RequestContext, Verdict, directory};
 
-/// What the paths of all versions begin with.
+/// Path prefix shared by all API versions.
 pub const PREFIX: &str = "/-/admin/";
-/// What signatures are for.
+/// Service name in request signatures.
 const SERVICE: &str = "tenfour";
-/// What policies call the cluster.
+/// The cluster's resource ARN in policies.
 const CLUSTER_ARN: &str = "arn:aws:tenfour:::cluster";
 
-/// Lets somebody see how the cluster fares.
+/// Permission to view the cluster's status.
 const GET_CLUSTER: &str = "tenfour:GetCluster";
-/// Lets somebody drain, add, replace and remove nodes.
+/// Permission to drain, add, replace and remove nodes.
 const UPDATE_CLUSTER: &str = "tenfour:UpdateCluster";
-/// Lets somebody see who did what.
+/// Permission to read the audit log.
 const GET_AUDIT_LOG: &str = "tenfour:GetAuditLog";
 
-/// What is kept between requests.
+/// State of the admin API that is shared between requests.
 pub struct Admin {
     overviews: OverviewCache,
     audit: AuditLog,
@@ -51,16 +51,16 @@ pub struct Admin {
 }
 
 impl Admin {
-    /// Of a gateway that starts now, with this log.
+    /// Creates the state at gateway startup; uptime counts from this call.
     pub fn new(audit: &AuditLog) -> Self {
         Self { overviews: OverviewCache::default(), audit: audit.clone(), started: Instant::now() }
     }
 }
 
-/// Why a request was refused or failed.
+/// An error response of the admin API.
 struct AdminError {
     error: ApiError,
-    /// The field by which it is done all the same.
+    /// The request field that overrides the failed safety check, if any.
     override_field: Option<&'static str>,
 }
 
@@ -70,7 +70,7 @@ impl<E: Into<ApiError>> From<E> for AdminError {
     }
 }
 
-/// Answers a request.
+/// Authenticates and handles an admin request.
 pub async fn handle(api: &Api, parts: &mut Parts, body: Incoming, arrival: RequestContext) -> HttpResponse {
     let responded = async {
         let form = form::read_json(parts, body, &api.memory).await?;
@@ -103,7 +103,7 @@ fn response(status: StatusCode, json: &Value) -> HttpResponse {
 }
 
 async fn dispatch(api: &Api, call: &Call, route: Route, body: &[u8]) -> Result<Value, AdminError> {
-    // What a policy allowed a moment ago counts no more.
+    // Authorise against the latest configuration, so that a revoked permission takes effect at once.
     let config = api.backend.refresh_config().await?;
     let (requester, _) = call.signer()?;
     let identity = requester.identity(&config).map_err(|_| signature::unknown_key())?;
@@ -128,12 +128,12 @@ async fn dispatch(api: &Api, call: &Call, route: Route, body: &[u8]) -> Result<V
     })
 }
 
-/// The front is over a model.
+/// The error for a mock backend, which has no cluster.
 fn no_cluster() -> ApiError {
     ApiError::new("ServiceUnavailable", 503, "This gateway is not connected to a cluster.")
 }
 
-/// What a body says; nothing at all is an empty object.
+/// Parses a JSON body. An empty body is treated as `{}`.
 fn parse_body<T: DeserializeOwned>(body: &[u8]) -> Result<T, ApiError> {
     let body = if body.is_empty() { b"{}" } else { body };
     serde_json::from_slice(body).map_err(|error| invalid(format!("Invalid request body: {error}.")))
@@ -143,7 +143,7 @@ fn invalid(text: impl Into<String>) -> ApiError {
     ApiError::new("InvalidRequest", 400, text.into())
 }
 
-/// A number of the query, which is from 1 to `most`.
+/// Parses the `limit` query parameter, which must be in `1..=max`.
 fn limit(parameters: &super::call::Parameters, default: usize, max: usize) -> Result<usize, ApiError> {
     let Some(text) = parameters.get("limit") else { return Ok(default) };
     let number = text.parse().ok().filter(|number| (1..=max).contains(number));
@@ -167,7 +167,7 @@ fn who_am_i(call: &Call, identity: &Identity, config: &Arc<Config>) -> Value {
     })
 }
 
-/// What `explain` is asked.
+/// Request body of the `explain` endpoint.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct ExplainRequest {

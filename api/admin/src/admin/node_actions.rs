@@ -1,4 +1,4 @@
-//! What operators order of nodes, by the same code as `tenfour admin node`.
+//! Operator actions on nodes. Shares its implementation with `tenfour admin node`.
 
 use super::super::response::ApiError;
 use super::AdminError;
@@ -11,19 +11,19 @@ use tenfour_types::NodeId;
 use tokio::runtime::Handle;
 use tokio::task::spawn_blocking;
 
-/// What an order may say beside the node's number.
+/// Request body of a node action.
 #[derive(Clone, Copy, Deserialize, Default, Debug)]
 #[serde(default, deny_unknown_fields)]
 pub struct NodeActionOptions {
-    /// Also if it costs redundancy or space; of a removal: the node is gone with its disks.
+    /// Proceed even at a cost in redundancy or capacity. For a removal, declares the node and its disks lost.
     force: bool,
-    /// Also if objects are lost.
+    /// Proceed even if objects will be lost.
     accept_loss: bool,
-    /// Which node takes the place.
+    /// Id of the replacement node.
     by: Option<u32>,
 }
 
-/// Gives an order, and says what follows from it. It is followed to its end also when who gave it has gone.
+/// Executes a node action, and returns a description of the outcome. Runs to completion even if the client disconnects.
 pub async fn run(
     metadata: &Metadata,
     node: NodeId,
@@ -31,7 +31,7 @@ pub async fn run(
     options: &NodeActionOptions,
 ) -> Result<String, AdminError> {
     let (metadata, options) = (metadata.clone(), *options);
-    // What would move is computed for it, which takes long in large clusters: other requests go on.
+    // Computing the resulting data movement is slow in large clusters, so keep it off the async workers.
     let task = spawn_blocking(move || Handle::current().block_on(execute(&metadata, node, action, options)));
     match task.await {
         Ok(outcome) => outcome,

@@ -1,4 +1,4 @@
-//! What this gateway did: its counters, and the requests that it remembers.
+//! Admin endpoints for this gateway's own metrics and recent requests.
 
 use super::super::Api;
 use super::super::call::Parameters;
@@ -10,10 +10,10 @@ use tenfour_ops::AdminHandles;
 use tenfour_ops::audit::{AuditLog, RECENT_REQUESTS_MAX};
 use tenfour_ops::counters::RequestLatency;
 
-/// Requests in an answer, unless said otherwise.
+/// Default number of requests returned.
 const REQUESTS_DEFAULT: usize = 200;
 
-/// What it counted since its start.
+/// Returns the gateway's counters and latencies since startup.
 pub fn traffic(api: &Api, handles: &AdminHandles<'_>) -> Value {
     let counters = handles.counters.all().into_iter().chain(api.backend.keys().master_key_metrics());
     let counters: BTreeMap<String, u64> = counters.chain(api.admin.audit.counters()).collect();
@@ -26,7 +26,7 @@ pub fn traffic(api: &Api, handles: &AdminHandles<'_>) -> Value {
     })
 }
 
-/// Requests that did the same and ended alike.
+/// Renders the latency statistics for one combination of operation, status and transport.
 fn latency_json(RequestLatency { operation, status, transport, times }: &RequestLatency) -> Value {
     json!({
         "operation": operation, "status": status, "transport": transport, "count": times.count(), "seconds": {
@@ -35,7 +35,7 @@ fn latency_json(RequestLatency { operation, status, transport, times }: &Request
     })
 }
 
-/// The last requests, the newest first.
+/// Returns the most recent requests, newest first.
 pub fn recent(audit: &AuditLog, parameters: &Parameters) -> Result<Value, ApiError> {
     let max_requests = limit(parameters, REQUESTS_DEFAULT, RECENT_REQUESTS_MAX)?;
     let lines = audit.recent(max_requests).ok_or_else(|| {

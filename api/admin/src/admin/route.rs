@@ -1,41 +1,40 @@
-//! Which request is which, and the right that it takes.
+//! Routes of the admin API, and the permission that each requires.
 
 use super::super::response::ApiError;
 use super::{GET_AUDIT_LOG, GET_CLUSTER, PREFIX, UPDATE_CLUSTER};
 use hyper::Method;
 use tenfour_types::NodeId;
 
-/// What is asked for.
+/// An endpoint of the admin API.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Route {
-    /// Who signed, and what they may do here.
+    /// The caller's identity and admin permissions.
     WhoAmI,
-    /// How the cluster fares.
+    /// The cluster overview.
     Cluster,
-    /// What this gateway did.
+    /// This gateway's metrics.
     Traffic,
-    /// What buckets hold.
+    /// Per-bucket usage.
     Usage,
-    /// The last requests.
+    /// Recent requests.
     Audit,
-    /// Whether a user may do something.
+    /// Explains whether a user may perform an action.
     Explain,
-    /// Something is to be done with a node.
     NodeAction(NodeId, NodeAction),
 }
 
-/// What is to be done with a node.
+/// An operator action on a node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum NodeAction {
-    /// Let it in, or end its drain.
+    /// Admit the node, or cancel its drain.
     Add,
-    /// Empty it.
+    /// Move all shards off the node.
     Drain,
-    /// Put another in its place.
+    /// Replace the node with another.
     Replace,
-    /// Take it out for ever.
+    /// Remove the node permanently.
     Remove,
-    /// Let it serve again that was taken out.
+    /// Return a node that was marked out to service.
     Return,
 }
 
@@ -53,7 +52,6 @@ impl NodeAction {
 }
 
 impl Route {
-    /// By method and path.
     pub fn from_request(method: &Method, path: &str) -> Result<Self, ApiError> {
         let (expected, route) = Self::for_path(path).ok_or_else(|| {
             let text = format!(
@@ -84,7 +82,7 @@ impl Route {
         })
     }
 
-    /// The action that has to be allowed; none for who asks about itself.
+    /// Returns the IAM action that the route requires. `whoami` requires none.
     pub fn action(self) -> Option<&'static str> {
         match self {
             Self::WhoAmI => None,

@@ -1,7 +1,6 @@
-//! The console's own listener: its pages, which are served to anybody, and S3, IAM, STS and the cluster's API beside them, which are not.
+//! The console's listener. It serves the console's pages without authentication, and also S3, IAM, STS and the admin API, which require it.
 //!
-//! All of it has one origin, so that the pages need no other. Therefore what is stored is shut in there: a browser that opens a stored file gives it
-//! an origin of its own, and runs no script of it.
+//! All of these share one origin, so that the pages need no cross-origin requests. Stored objects are therefore sandboxed: a browser that opens one gives it a unique origin, and runs none of its scripts.
 
 mod sign_in;
 
@@ -22,38 +21,36 @@ use tenfour_console::Asset;
 use tenfour_s3::HttpConfig;
 use tenfour_s3::query::Query;
 
-/// Where the pages are.
 const PAGES_PREFIX: &str = "/-/console/";
-/// What the pages may load, and from where: nothing that is not of this gateway, and no script or style in a document.
+/// Content security policy of the pages: only resources from this gateway, and no inline scripts or styles.
 const PAGE_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' blob: data:; media-src 'self' blob:; \
                            connect-src 'self'; frame-ancestors 'none'; base-uri 'none'; form-action 'none'";
-/// What a stored file may do that is opened as a document: be read, and let its reader download.
+/// Content security policy of a stored object opened as a document: it can only be viewed, and start downloads.
 const FILE_POLICY: &str = "sandbox allow-downloads";
 const OPENER_POLICY: HeaderName = HeaderName::from_static("cross-origin-opener-policy");
-/// Browsers say by it what they want a file for. No page can change that.
+/// Header in which browsers state how a resource will be used. Pages cannot forge it.
 const DESTINATION: HeaderName = HeaderName::from_static("sec-fetch-dest");
-/// What runs in the origin of the page that asks for it.
+/// Destinations that execute in the requesting page's origin.
 const SCRIPT_DESTINATIONS: [&str; 6] =
     ["script", "worker", "sharedworker", "serviceworker", "audioworklet", "paintworklet"];
 
-/// What the console's listener has beside S3.
+/// Settings specific to the console's listener.
 #[derive(Clone, Debug, Default)]
 pub struct ConsoleConfig {
-    /// The port where S3 is served to others: links that are shared name it.
+    /// The public S3 port, used in shared links.
     pub s3_port: u16,
-    /// By whom people are known beside their keys.
+    /// Identity providers offered in addition to access keys.
     pub sign_in: Vec<SignInConfig>,
 }
 
-/// Answers browsers.
+/// Serves the console's pages and sign-in flow.
 pub(crate) struct Console {
-    /// What the page has to know before anybody signs in.
+    /// Settings that the page needs before sign-in.
     bootstrap_json: String,
     sign_in: SignIn,
 }
 
 impl Console {
-    /// At a listener that is configured so.
     pub fn new(config: &ConsoleConfig, http: &HttpConfig, issuers: Issuers) -> Self {
         let provider = |provider: &SignInConfig| json!({ "name": provider.name, "url": provider.url, "role_arn": provider.role_arn });
         let bootstrap_json = json!({
@@ -63,7 +60,7 @@ impl Console {
         Self { bootstrap_json: bootstrap_json.to_string(), sign_in: SignIn::new(&config.sign_in, issuers) }
     }
 
-    /// The answer to a browser that wants a page; `None` for what is S3's, or the API's. `is_tls`: the browser spoke TLS.
+    /// Serves a console request, or returns `None` for S3 and API requests. `is_tls` says whether the browser used TLS.
     pub async fn page(&self, parts: &Parts, is_tls: bool) -> Option<HttpResponse> {
         let path = parts.uri.path();
         if is_browser_at_root(parts) || path == PAGES_PREFIX.trim_end_matches('/') {
@@ -104,7 +101,7 @@ impl Console {
     }
 }
 
-/// Whether a person typed the address of this server: programs that list buckets sign that, and want no HTML.
+/// Whether a user opened the server's root URL in a browser. ListBuckets requests are signed, and do not accept HTML.
 fn is_browser_at_root(parts: &Parts) -> bool {
     let accepts = |value: &HeaderValue| value.to_str().is_ok_and(|kinds| kinds.contains("text/html"));
     parts.uri.path() == "/"
@@ -114,12 +111,12 @@ fn is_browser_at_root(parts: &Parts) -> bool {
         && Query::parse(parts.uri.query()).is_some_and(|query| query.count() == 0)
 }
 
-/// Whether a browser would run the answer: to the policy of the pages, what is stored here is as good as their own script.
+/// Whether the browser would execute the response. The pages' policy cannot tell stored objects from the console's own scripts.
 fn is_script_request(headers: &HeaderMap) -> bool {
     headers.get(DESTINATION).is_some_and(|kind| SCRIPT_DESTINATIONS.iter().any(|code| kind == code))
 }
 
-/// Browsers ask for the page each time, and for what it loads whether that is still the same.
+/// Serves an asset. HTML is never cached, and other assets are revalidated by ETag.
 fn asset_response(asset: &'static Asset, headers: &HeaderMap) -> HttpResponse {
     let if_none_match = headers.get(IF_NONE_MATCH).and_then(|if_none_match| if_none_match.to_str().ok());
     let is_cached = if_none_match.is_some_and(|if_none_match| if_none_match.contains(asset.etag));
@@ -147,7 +144,7 @@ fn plain(status: StatusCode, text: &'static str) -> HttpResponse {
     response
 }
 
-/// Sends a browser elsewhere; to the pages when that is no address.
+/// Redirects to `to`, or to the console if that is not a valid header value.
 fn redirect(to: &str) -> HttpResponse {
     let mut response = HttpResponse::new(Body::empty());
     *response.status_mut() = StatusCode::SEE_OTHER;
@@ -156,7 +153,7 @@ fn redirect(to: &str) -> HttpResponse {
     response
 }
 
-/// Shuts in what is stored: opened in the console's origin, it can do nothing with a session there.
+/// Sandboxes a stored object, so that it cannot access a session when opened in the console's origin.
 pub(crate) fn add_sandbox_headers(headers: &mut HeaderMap) {
     headers.insert(CONTENT_SECURITY_POLICY, HeaderValue::from_static(FILE_POLICY));
     headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));

@@ -1,7 +1,6 @@
-//! Signing in with an identity provider: the page is sent there, and comes back with a token, for which STS gives it keys.
+//! Console sign-in with an identity provider. The browser is redirected to the provider and returns with a token, which the page exchanges for credentials through STS.
 //!
-//! The gateway decides nothing here, and keeps nothing: what it has to know when the browser comes back follows from a secret that the browser
-//! has in a cookie. So any gateway with the same configuration can finish what another one began.
+//! The gateway makes no access decision here and keeps no state: the callback derives what it needs from a secret in a cookie. Any gateway with the same configuration can therefore finish a sign-in that another one started.
 
 use super::{Client, PAGES_PREFIX, redirect};
 use crate::sts::oidc::Issuers;
@@ -12,29 +11,28 @@ use s3s::HttpResponse;
 use tenfour_s3::query::{Query, percent_decode, percent_encode};
 use tokio::sync::Semaphore;
 
-/// The cookie with the secret of an attempt.
+/// Name of the cookie that holds an attempt's secret.
 const COOKIE_NAME: &str = "tenfour-sign-in";
-/// Where it is sent.
 const COOKIE_PATH: &str = "/-/console/sign-in";
-/// An attempt takes no longer, seconds.
+/// Maximum duration of a sign-in attempt.
 const ATTEMPT_SECONDS: u64 = 600;
-/// Providers are asked for so many browsers at once: anybody can send them.
+/// Maximum number of concurrent requests to providers, which unauthenticated clients can trigger.
 const CONCURRENT_REQUESTS_MAX: usize = 8;
 
-/// An identity provider that people sign in with.
+/// An identity provider for console sign-in.
 #[derive(Clone, Debug)]
 pub struct SignInConfig {
-    /// What the page calls it.
+    /// Display name.
     pub name: String,
-    /// Its issuer's URL, as IAM knows it.
+    /// Issuer URL, as registered in IAM.
     pub url: String,
-    /// What it knows this cluster as, and by what.
+    /// This cluster's client credentials at the provider.
     pub client: Client,
-    /// The role that people have who sign in with it.
+    /// The role that signed-in users assume.
     pub role_arn: String,
 }
 
-/// Sends browsers to identity providers, and takes them back.
+/// Redirects browsers to identity providers, and handles the callbacks.
 pub struct SignIn {
     providers: Vec<SignInConfig>,
     issuers: Issuers,
@@ -42,12 +40,11 @@ pub struct SignIn {
 }
 
 impl SignIn {
-    /// With these providers.
     pub fn new(providers: &[SignInConfig], issuers: Issuers) -> Self {
         Self { providers: providers.to_vec(), issuers, permits: Semaphore::new(CONCURRENT_REQUESTS_MAX) }
     }
 
-    /// Sends a browser to the provider that the query names.
+    /// Redirects the browser to the provider named in the query.
     pub async fn start(&self, parts: &Parts, is_tls: bool) -> HttpResponse {
         let started = async {
             let query = query(parts);
@@ -69,7 +66,7 @@ impl SignIn {
         }
     }
 
-    /// Takes a browser back, and gives the page its token.
+    /// Handles the provider's callback, and passes the ID token to the page.
     pub async fn callback(&self, parts: &Parts, is_tls: bool) -> HttpResponse {
         let done = async {
             let query = query(parts);
@@ -79,7 +76,7 @@ impl SignIn {
             if !attempt.matches_state(query.get("state").unwrap_or_default()) {
                 return Err(SignInError::expired());
             }
-            // All providers send browsers to the same address: a code is for none but the one that gave it (RFC 9207).
+            // All providers share the callback URL, so make sure that a code is sent only to the provider that issued it (RFC 9207).
             if query.get("iss").is_some_and(|issuer| issuer != provider.url) {
                 return Err(SignInError::rejected("the response came from a different provider"));
             }
@@ -93,7 +90,7 @@ impl SignIn {
                 .client
                 .exchange_code(self.issuers.get(&provider.url), &attempt, code, &callback_url)
                 .await?;
-            // Which role that is for is said by the configuration, not by an address that anybody can write.
+            // Pass only the provider's name: the role must come from the configuration, not from a URL that can be forged.
             let (token, name) = (percent_encode(&token), percent_encode(&provider.name));
             Ok(format!("{PAGES_PREFIX}#id_token={token}&provider={name}"))
         };
@@ -109,21 +106,21 @@ fn query(parts: &Parts) -> Query {
     Query::parse(parts.uri.query()).unwrap_or_default()
 }
 
-/// The page says what went wrong.
+/// Redirects to the page, which displays the error.
 fn error_redirect(error: &SignInError) -> HttpResponse {
     let error = error.to_string();
-    // As a text, whose line feeds are escaped: a part of it may be anybody's.
+    // Log it as a string, so that newlines are escaped: it may contain untrusted input.
     tracing::info!(error, "console sign-in failed");
     redirect(&format!("{PAGES_PREFIX}#error={}", percent_encode(&error)))
 }
 
-/// Where the provider sends the browser afterwards: to this server, as the browser calls it.
+/// Returns the callback URL, using the host name by which the browser reached this server.
 fn redirect_uri(parts: &Parts, is_tls: bool) -> String {
     let host = parts.headers.get(HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
     format!("{}://{host}{PAGES_PREFIX}sign-in/done", if is_tls { "https" } else { "http" })
 }
 
-/// The attempt that a browser comes back from, and the name of its provider.
+/// Reads the sign-in attempt and its provider's name from the cookie.
 fn attempt(parts: &Parts) -> Option<(SignInAttempt, String)> {
     let cookies = parts.headers.get_all(COOKIE).into_iter().filter_map(|cookies| cookies.to_str().ok());
     let mut cookies =

@@ -1,4 +1,4 @@
-//! Operations on the account.
+//! IAM operations on the account.
 
 use super::ChangeResult;
 use super::view::CallContext;
@@ -55,7 +55,7 @@ pub(super) fn delete_alias(view: &CallContext<'_>) -> ChangeResult {
     Ok((view.directory.set_alias(None)?, Xml::default()))
 }
 
-/// Nobody has a password here.
+/// Passwords are not supported, so there is never a password policy.
 pub(super) fn password_policy(_: &CallContext<'_>) -> Result<Xml, ApiError> {
     let text = "The Password Policy with domain name 000000000000 cannot be found.";
     Err(ApiError::new("NoSuchEntity", 404, text))

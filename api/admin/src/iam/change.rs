@@ -1,4 +1,4 @@
-//! Changes of users, groups, roles and policies: decided over the newest version, and done if it still is the newest.
+//! Applies changes to users, groups, roles and policies with optimistic concurrency: each is computed from the latest revision, and committed only if that is still the latest.
 
 use super::view::{CallContext, GeneratedValues};
 use crate::Api;
@@ -13,12 +13,12 @@ use tenfour_ops::{Backend, OpError};
 use tenfour_types::Scaled as _;
 use tokio::time::timeout;
 
-/// So often a change is decided anew when other gateways were faster.
+/// Maximum number of attempts when a change conflicts with those of other gateways.
 const ATTEMPTS_MAX: usize = 10;
-/// So long a change waits for those that came to this gateway before.
+/// How long a change waits for earlier changes on this gateway.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Runs an operation, and does what it says is to be changed. Returns when that is in force everywhere.
+/// Runs an operation and commits its changes, if any. Returns once they are in effect on all gateways.
 pub async fn run(
     service: &Api,
     call: &Call,
@@ -28,7 +28,7 @@ pub async fn run(
     operation: impl Fn(&CallContext<'_>) -> Result<(Option<Changes>, Xml), ApiError> + Sync,
 ) -> Result<Xml, ApiError> {
     let backend = service.backend();
-    // One after the other, since each change makes the others look again.
+    // Serialise changes, since each one would force concurrent ones to retry.
     let _guard = match is_change {
         true => Some(timeout(QUEUE_TIMEOUT.scaled(), service.change_lock.lock()).await.map_err(|_| busy())?),
         false => None,
@@ -59,7 +59,7 @@ fn busy() -> ApiError {
     ApiError::new("Throttling", 400, text)
 }
 
-/// Whether it was done; not when something else was changed before.
+/// Submits a change. Returns false if a conflicting change was committed first.
 async fn submit(backend: &dyn Backend, mut change: IdentityChange) -> Result<bool, ApiError> {
     for _ in 0..ATTEMPTS_MAX {
         match backend.cluster(ClusterCommand::ChangeIdentities { change: change.clone() }).await {
@@ -74,8 +74,7 @@ async fn submit(backend: &dyn Backend, mut change: IdentityChange) -> Result<boo
             }
             Err(error) => return Err(error.into()),
         }
-        // It may have been this very change, whose answer was lost on its way. Sent again, it changes nothing, and its answer says that it is in
-        // force everywhere.
+        // The conflict may be with this same change, if its response was lost. Resubmitting it is then a no-op, whose response confirms that it is in effect everywhere.
         let config = backend.refresh_config().await?;
         if !is_applied(&change, &config) {
             return Ok(false);
@@ -92,7 +91,7 @@ fn is_applied(change: &IdentityChange, config: &Config) -> bool {
         && change.removed_users.iter().all(|key| !config.users.contains_key(key))
 }
 
-/// A change as group 0 takes it.
+/// Converts directory changes into a command for group 0.
 fn to_identity_change(changes: Changes, config: &Config, generated: &GeneratedValues) -> IdentityChange {
     let mut identity_change = IdentityChange {
         revision: config.identities.revision,

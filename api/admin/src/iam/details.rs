@@ -1,4 +1,4 @@
-//! `GetAccountAuthorizationDetails`: everybody with all policies, in one list that goes on from page to page.
+//! `GetAccountAuthorizationDetails`: all users, groups, roles and policies, paginated as one list.
 
 use super::page::paginate;
 use super::render;
@@ -6,7 +6,7 @@ use super::view::CallContext;
 use crate::response::{ApiError, Xml};
 use tenfour_access::directory::{Document as _, Group, ManagedPolicy, PolicySet, Role, User};
 
-/// Kinds as the call's filter names them, and the lists that they are in.
+/// Each `Filter` value, with the response list that holds its items.
 const KINDS: [(&str, &str); 5] = [
     ("User", "UserDetailList"),
     ("Group", "GroupDetailList"),
@@ -15,7 +15,6 @@ const KINDS: [(&str, &str); 5] = [
     ("AWSManagedPolicy", "Policies"),
 ];
 
-/// Something to be told.
 enum Item<'a> {
     User(&'a User),
     Group(&'a Group),

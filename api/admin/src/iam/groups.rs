@@ -1,4 +1,4 @@
-//! Operations on groups and who is in them.
+//! IAM operations on groups and group membership.
 
 use super::ChangeResult;
 use super::page::page;

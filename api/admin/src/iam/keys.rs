@@ -1,4 +1,4 @@
-//! Operations on access keys.
+//! IAM operations on access keys.
 
 use super::ChangeResult;
 use super::page::page;
@@ -53,7 +53,7 @@ pub(super) fn delete(view: &CallContext<'_>) -> ChangeResult {
     Ok((view.directory.remove_key(key_owner(view)?, key, owns_buckets)?, Xml::default()))
 }
 
-/// Whose key it is. Root's can neither be refused nor removed: nobody could undo it.
+/// Returns the name of the user whose key is being changed. Root's key cannot be deactivated or deleted, because that could not be undone.
 fn key_owner<'a>(view: &CallContext<'a>) -> Result<&'a str, ApiError> {
     if view.is_about_root() {
         let text = "The root access key cannot be deactivated or deleted. Use `tenfour admin user rotate-secret` to revoke its secret.";
@@ -62,7 +62,7 @@ fn key_owner<'a>(view: &CallContext<'a>) -> Result<&'a str, ApiError> {
     view.user_name()
 }
 
-/// Whose key it is; [`with_last_use`] says the rest.
+/// Returns the key's owner. [`with_last_use`] adds the rest of the response.
 pub(super) fn last_used(view: &CallContext<'_>) -> Result<Xml, ApiError> {
     let key = view.required("AccessKeyId")?;
     let user = view
@@ -77,7 +77,7 @@ pub(super) fn last_used(view: &CallContext<'_>) -> Result<Xml, ApiError> {
     Ok(Xml::default().optional_text("UserName", user))
 }
 
-/// Adds when the key that a call names was last used.
+/// Adds the last use of the requested access key to the response.
 pub(super) async fn with_last_use(
     backend: &dyn Backend,
     call: &Call,
@@ -89,7 +89,7 @@ pub(super) async fn with_last_use(
             .text("LastUsedDate", render::date(used.at_ms / 1000))
             .text("ServiceName", used.service)
             .text("Region", used.region),
-        // As Amazon says it of a key that was never used.
+        // Matches the AWS response for a key that was never used.
         None => Xml::default().text("ServiceName", "N/A").text("Region", "N/A"),
     };
     Ok(response.element("AccessKeyLastUsed", last_use))

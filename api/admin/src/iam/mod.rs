@@ -1,7 +1,6 @@
-//! IAM: users, groups, roles and policies.
+//! The IAM API: users, groups, roles and policies.
 //!
-//! Each operation is a function over one version of the [`Directory`](tenfour_access::Directory): it looks something up, or says what is to be
-//! changed. Who may call it is decided before, and [`change`] does what it said.
+//! Each operation is a function of one version of the [`Directory`](tenfour_access::Directory): it either reads from it or returns changes. The caller is authorised first, and [`change`] commits the changes.
 
 mod accounts;
 mod change;
@@ -26,22 +25,22 @@ use crate::{Api, caller};
 use tenfour_access::session::SessionSubject;
 use view::{CallContext, GeneratedValues, Target};
 
-/// What an operation does.
+/// The implementation of an IAM operation.
 #[derive(Clone, Copy)]
 enum Handler {
-    /// It looks.
+    /// A read-only operation.
     Read(fn(&CallContext<'_>) -> Result<Xml, ApiError>),
-    /// It says what is to be changed.
+    /// An operation that returns changes to commit.
     Change(fn(&CallContext<'_>) -> ChangeResult),
 }
 
-/// What is to be changed, and the answer when that is done.
+/// The changes to commit, and the response to send once they are committed.
 type ChangeResult = Result<(tenfour_access::directory::Changes, Xml), ApiError>;
 
-/// Answers a call of IAM.
+/// Handles an IAM call.
 pub async fn handle(service: &Api, call: &Call) -> Result<Xml, ApiError> {
     let (requester, _) = call.signer()?;
-    // They would outlive themselves: with IAM, a user's session could make itself an access key. Amazon asks for a second factor.
+    // Reject user and federated sessions: they could outlive their expiry by creating an access key. AWS requires MFA for this.
     if matches!(
         call.session.as_ref().map(|session| &session.of),
         Some(SessionSubject::User { .. } | SessionSubject::Federated { .. })
@@ -72,7 +71,7 @@ pub async fn handle(service: &Api, call: &Call) -> Result<Xml, ApiError> {
     Ok(response)
 }
 
-/// Whether who calls may do it, by its policies alone: root may, and everybody else needs one.
+/// Authorises the call against the caller's own policies. Root is allowed implicitly; other principals need an explicit allow.
 fn authorise(view: &CallContext<'_>, target: Target, resource: &str) -> Result<(), ApiError> {
     let action = format!("iam:{}", view.call.action);
     caller::authorise(view.call, view.identity, &action, resource, &view.context(target))

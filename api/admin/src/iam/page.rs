@@ -1,14 +1,14 @@
-//! Lists in pages: `MaxItems` of them, and a `Marker` to go on from.
+//! Pagination of IAM lists with `MaxItems` and `Marker`.
 
 use super::view::CallContext;
 use crate::response::{ApiError, Xml};
 
-/// Items of a page when the call does not say.
+/// Default page size.
 const ITEMS_DEFAULT: usize = 100;
-/// Most items of a page.
+/// Maximum page size.
 const ITEMS_MAX: usize = 1000;
 
-/// One page of a list. The items come in the order of their names, and a page ends with the name that the next one begins behind.
+/// Renders one page of a list. Items are sorted by name, and the marker is the last name on the page.
 pub fn page<T>(
     view: &CallContext<'_>,
     list: &str,
@@ -19,7 +19,7 @@ pub fn page<T>(
     Ok(Xml::default().members(list, items.into_iter().map(render)).append(end))
 }
 
-/// The items of a page, and what stands at the end of it.
+/// Returns the items of one page, and its `IsTruncated` and `Marker` elements.
 pub fn paginate<T>(
     view: &CallContext<'_>,
     items: impl IntoIterator<Item = (impl AsRef<str>, T)>,

@@ -1,4 +1,4 @@
-//! Operations on the policies of users, groups and roles: their own, and those that are attached to them.
+//! IAM operations on the inline and attached policies of users, groups and roles.
 
 use super::ChangeResult;
 use super::page::page;
@@ -7,7 +7,7 @@ use super::view::CallContext;
 use crate::response::{ApiError, Xml};
 use tenfour_access::directory::PolicyHolder;
 
-/// Who the call is about: its name says it, as in `PutGroupPolicy`.
+/// Returns the targeted user, group or role. The kind follows from the operation name, such as `PutGroupPolicy`.
 fn holder<'a>(view: &CallContext<'a>) -> Result<PolicyHolder<'a>, ApiError> {
     let is_of = |kind: &str| view.call.action.contains(kind);
     Ok(if is_of("User") {

@@ -1,4 +1,4 @@
-//! Operations on managed policies and their versions.
+//! IAM operations on managed policies and their versions.
 
 use super::ChangeResult;
 use super::page::page;
@@ -37,7 +37,7 @@ pub(super) fn list(view: &CallContext<'_>) -> Result<Xml, ApiError> {
             && policy.path().starts_with(prefix)
             && (!is_attached || view.directory.usage_counts(&policy.arn()).0 > 0)
     });
-    // One that was made here may have the name of one of Amazon's.
+    // Paginate by ARN, because a customer policy may have the same name as an AWS managed one.
     let policies = policies.map(|policy| (policy.arn(), policy));
     page(view, "Policies", policies, |policy| render::policy(view.directory, policy))
 }
@@ -46,7 +46,7 @@ pub(super) fn delete(view: &CallContext<'_>) -> ChangeResult {
     Ok((view.directory.delete_policy(view.required("PolicyArn")?)?, Xml::default()))
 }
 
-/// The number of the version that the call names.
+/// Parses the `VersionId` parameter.
 fn version_number(view: &CallContext<'_>) -> Result<u32, ApiError> {
     let text = view.required("VersionId")?;
     text.strip_prefix('v').and_then(|number| number.parse().ok()).ok_or_else(|| {
@@ -78,7 +78,7 @@ pub(super) fn get_version(view: &CallContext<'_>) -> Result<Xml, ApiError> {
 
 pub(super) fn versions(view: &CallContext<'_>) -> Result<Xml, ApiError> {
     let policy = policy(view)?;
-    // The newest first, and never more than fit on a page.
+    // Newest first. All versions always fit on one page.
     let versions = policy.versions.iter().rev();
     let xml =
         versions.map(|(version_number, version)| render::policy_version(policy, *version_number, version));
@@ -116,7 +116,7 @@ pub(super) fn tags(view: &CallContext<'_>) -> Result<Xml, ApiError> {
     page(view, "Tags", tags.map(|tag| (tag.0.as_str(), tag)), render::tag)
 }
 
-/// Who has a policy.
+/// `ListEntitiesForPolicy`: lists the users, groups and roles that use a policy.
 pub(super) fn entities(view: &CallContext<'_>) -> Result<Xml, ApiError> {
     let (directory, arn) = (view.directory, policy(view)?.arn());
     let by_boundary = view.get("PolicyUsageFilter") == Some("PermissionsBoundary");

@@ -1,4 +1,4 @@
-//! Operations on OpenID Connect providers, whose tokens can be exchanged for a role's credentials.
+//! IAM operations on OpenID Connect providers, whose tokens can be exchanged for a role's credentials.
 
 use super::ChangeResult;
 use super::render;

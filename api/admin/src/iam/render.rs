@@ -1,4 +1,4 @@
-//! Users, groups, roles and policies as answers show them.
+//! Renders users, groups, roles and policies as IAM response XML.
 
 use crate::response::Xml;
 use std::collections::BTreeMap;
@@ -9,27 +9,25 @@ use tenfour_access::directory::{
 use tenfour_ops::dates::iso_date;
 use tenfour_s3::query::percent_encode;
 
-/// A date.
+/// Formats Unix time as an ISO 8601 date.
 pub fn date(seconds: u64) -> String {
     iso_date(seconds.saturating_mul(1000))
 }
 
-/// A policy's text, percent-encoded as IAM has it.
+/// Percent-encodes a policy document, as IAM does.
 pub fn document(text: &str) -> String {
     percent_encode(text).replace('/', "%2F")
 }
 
-/// The version of a policy.
+/// Formats a policy version id, such as `v1`.
 pub fn version(number: u32) -> String {
     format!("v{number}")
 }
 
-/// A tag.
 pub fn tag((key, value): (&String, &String)) -> Xml {
     Xml::default().text("Key", key).text("Value", value)
 }
 
-/// Tags.
 pub fn tags(tags: &BTreeMap<String, String>) -> impl Iterator<Item = Xml> {
     tags.iter().map(tag)
 }
@@ -46,7 +44,7 @@ fn with_boundary(xml: Xml, boundary: Option<&String>) -> Xml {
     xml.element("PermissionsBoundary", content)
 }
 
-/// A user, as lists have it.
+/// Renders a user as in list responses.
 pub fn user(user: &User) -> Xml {
     Xml::default()
         .text("Path", user.path())
@@ -56,12 +54,11 @@ pub fn user(user: &User) -> Xml {
         .text("CreateDate", date(user.entity.created_s))
 }
 
-/// The same with all that is known.
+/// Renders a user with its permissions boundary and tags.
 pub fn user_details(stored: &User) -> Xml {
     with_tags(with_boundary(user(stored), stored.boundary.as_ref()), &stored.entity)
 }
 
-/// A group.
 pub fn group(group: &Group) -> Xml {
     Xml::default()
         .text("Path", group.path())
@@ -71,7 +68,7 @@ pub fn group(group: &Group) -> Xml {
         .text("CreateDate", date(group.entity.created_s))
 }
 
-/// A role, as lists have it.
+/// Renders a role as in list responses.
 pub fn role(role: &Role) -> Xml {
     Xml::default()
         .text("Path", role.path())
@@ -84,12 +81,12 @@ pub fn role(role: &Role) -> Xml {
         .text("MaxSessionDuration", role.session_s_max.to_string())
 }
 
-/// The same with all that is known.
+/// Renders a role with its permissions boundary and tags.
 pub fn role_details(stored: &Role) -> Xml {
     with_tags(with_boundary(role(stored), stored.boundary.as_ref()), &stored.entity)
 }
 
-/// A managed policy, as lists have it.
+/// Renders a managed policy as in list responses.
 pub fn policy(directory: &Directory, policy: &ManagedPolicy) -> Xml {
     let arn = policy.arn();
     let (attached, boundary_uses) = directory.usage_counts(&arn);
@@ -106,13 +103,13 @@ pub fn policy(directory: &Directory, policy: &ManagedPolicy) -> Xml {
         .text("UpdateDate", date(policy.updated_s))
 }
 
-/// The same with all that is known.
+/// Renders a managed policy with its description and tags.
 pub fn policy_details(directory: &Directory, stored: &ManagedPolicy) -> Xml {
     let xml = policy(directory, stored).optional_text("Description", stored.description.as_ref());
     with_tags(xml, &stored.entity)
 }
 
-/// One of its versions, without the text.
+/// Renders a policy version, without its document.
 pub fn policy_version(policy: &ManagedPolicy, number: u32, stored: &PolicyVersion) -> Xml {
     Xml::default()
         .text("VersionId", version(number))
@@ -120,12 +117,12 @@ pub fn policy_version(policy: &ManagedPolicy, number: u32, stored: &PolicyVersio
         .text("CreateDate", date(stored.created_s))
 }
 
-/// A managed policy that somebody has.
+/// Renders an attached managed policy.
 pub fn attached(arn: &str) -> Xml {
     Xml::default().text("PolicyName", arn.rsplit('/').next().unwrap_or_default()).text("PolicyArn", arn)
 }
 
-/// An access key, without its secret.
+/// Renders an access key, without its secret.
 pub fn key(user: Option<&str>, key: KeyView<'_>) -> Xml {
     Xml::default()
         .optional_text("UserName", user)

@@ -1,4 +1,4 @@
-//! Operations on roles.
+//! IAM operations on roles.
 
 use super::ChangeResult;
 use super::page::page;
@@ -93,7 +93,7 @@ pub(super) fn delete_boundary(view: &CallContext<'_>) -> ChangeResult {
     Ok((view.directory.set_role_boundary(view.required("RoleName")?, None)?, Xml::default()))
 }
 
-/// There are no machines here that would take a role by themselves.
+/// Always empty, since there are no compute instances that could assume a role.
 pub(super) fn instance_profiles(view: &CallContext<'_>) -> Result<Xml, ApiError> {
     if view.get("RoleName").is_some() {
         role(view)?;

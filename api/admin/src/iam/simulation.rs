@@ -1,4 +1,4 @@
-//! What somebody's policies would say of an action, without doing it.
+//! `SimulatePrincipalPolicy`: evaluates a principal's policies without performing the actions.
 
 use super::view::{CallContext, policy_source};
 use crate::response::{ApiError, Xml};
@@ -6,7 +6,7 @@ use tenfour_access::{
     ApplicablePolicies, Context, Identity, MatchedStatement, Request, builtin, decide, matching_statements,
 };
 
-/// Most questions at once: actions times resources.
+/// Maximum number of action and resource combinations per call.
 const EVALUATIONS_MAX: usize = 1_000;
 
 pub(super) fn principal(view: &CallContext<'_>) -> Result<Xml, ApiError> {
@@ -54,7 +54,7 @@ fn evaluation_result(identity: &Identity, request: &Request<'_>) -> Xml {
     let all = policies.iter().chain(boundary).map(|policy| &**policy);
     let (allowing, denying): (Vec<_>, Vec<_>) =
         matching_statements(all, request).into_iter().partition(|matched| matched.allows);
-    // Where one denies it, no other counts.
+    // After an explicit deny, only the denying statements are reported.
     let (decision, matched) = match (is_allowed, denying.is_empty()) {
         (true, _) => ("allowed", allowing),
         (false, true) => ("implicitDeny", allowing),
@@ -63,7 +63,7 @@ fn evaluation_result(identity: &Identity, request: &Request<'_>) -> Xml {
     Xml::default().text("EvalDecision", decision).members("MatchedStatements", matched.iter().map(source))
 }
 
-/// Where a statement stands: by the name of its policy, as decisions tell it.
+/// Renders a statement's source policy, parsed from the policy name that decisions use.
 fn source(matched: &MatchedStatement<'_>) -> Xml {
     let name = matched.policy.strip_prefix("policy ").unwrap_or(matched.policy);
     let (name, kind) = match name.split_once(" of the ") {

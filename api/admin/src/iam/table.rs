@@ -1,10 +1,10 @@
-//! The operations: their names, what each is about, and what answers it.
+//! The dispatch table of IAM operations.
 
 use super::Handler::{self, Change, Read};
 use super::view::Target::{self, All, Group, KeyHolder, Policy, PolicySource, Provider, Role, User};
 use super::{accounts, details, groups, keys, permissions, policies, providers, roles, simulation, users};
 
-/// All of them.
+/// The name, target resource type and handler of each operation.
 pub(super) const OPERATIONS: &[(&str, Target, Handler)] = &[
     ("CreateUser", User, Change(users::create)),
     ("GetUser", User, Read(users::get)),

@@ -1,4 +1,4 @@
-//! Operations on users, and on what users of Amazon have and these do not.
+//! IAM operations on users, including stubs for AWS user features that are not supported.
 
 use super::ChangeResult;
 use super::page::page;
@@ -28,7 +28,7 @@ pub(super) fn get(view: &CallContext<'_>) -> Result<Xml, ApiError> {
     Ok(Xml::default().element("User", render::user_details(user(view)?)))
 }
 
-/// The user that the call is about.
+/// Returns the user that the call targets.
 pub(super) fn user<'a>(view: &CallContext<'a>) -> Result<&'a User, ApiError> {
     Ok(view.directory.user(view.user_name()?)?)
 }
@@ -94,7 +94,7 @@ pub(super) fn delete_boundary(view: &CallContext<'_>) -> ChangeResult {
     Ok((view.directory.set_user_boundary(view.required("UserName")?, None)?, Xml::default()))
 }
 
-/// What a user never has here. Programs ask for it before they remove a user.
+/// Returns an empty list for an unsupported user feature. Tools query these before deleting a user.
 fn empty_user_list(view: &CallContext<'_>, list: &str) -> Result<Xml, ApiError> {
     if !view.is_about_root() {
         user(view)?;

@@ -1,4 +1,4 @@
-//! What an operation sees: the call, who calls, and everybody there is.
+//! The context in which an IAM operation runs: the call, the caller and the identity directory.
 
 use crate::call::Call;
 use crate::caller;
@@ -13,21 +13,19 @@ use tenfour_ops::now_ms;
 const ID_ALPHABET: &[u8] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZ234567";
 const SECRET_ALPHABET: &[u8] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789";
 
-/// Most tags that are looked at: no operation takes more.
+/// Maximum number of tags added to the condition context. No operation accepts more.
 const TAGS_MAX: usize = 50;
 
-/// What an operation may make something of. It is the same however often the operation has to be decided anew.
+/// Random values and a timestamp for entities that an operation creates. They stay the same when the operation is retried.
 pub struct GeneratedValues {
-    /// When it was called, and what makes an entity unique.
+    /// Creation time and unique id for a new entity.
     pub creation: CreationInfo,
-    /// An access key that nobody has.
+    /// A new access key id.
     pub access_key: String,
-    /// Its secret.
     pub secret_key: String,
 }
 
 impl GeneratedValues {
-    /// Random.
     pub fn new() -> Self {
         let birth = CreationInfo { now_s: now_ms() / 1000, id: random(ID_ALPHABET, 17) };
         Self {
@@ -44,59 +42,55 @@ fn random(alphabet: &[u8], length: usize) -> String {
     letters.map(|letter| char::from(*letter)).collect()
 }
 
-/// What an operation is about, as policies name it.
+/// The resource that an operation acts on, for policy evaluation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Target {
-    /// Nothing that has a name.
+    /// No particular resource (`*`).
     All,
-    /// `UserName`, or who calls.
+    /// `UserName`, or else the caller.
     User,
     /// `GroupName`.
     Group,
     /// `RoleName`.
     Role,
-    /// `PolicyArn`, or the policy that is to be made.
+    /// `PolicyArn`, or the policy being created.
     Policy,
-    /// `OpenIDConnectProviderArn`, or the provider that is to be made.
+    /// `OpenIDConnectProviderArn`, or the provider being created.
     Provider,
-    /// The user who has `AccessKeyId`.
+    /// The user who owns `AccessKeyId`.
     KeyHolder,
     /// The user or role in `PolicySourceArn`.
     PolicySource,
 }
 
-/// Whose policies a simulation is about.
+/// Returns the user or role whose policies a simulation evaluates.
 pub fn policy_source(arn: &str) -> PolicyHolder<'_> {
     let name = arn.rsplit('/').next().unwrap_or_default();
     if arn.contains(":user/") { PolicyHolder::User(name) } else { PolicyHolder::Role(name) }
 }
 
-/// What an operation sees.
+/// The inputs of an IAM operation.
 pub struct CallContext<'a> {
-    /// The call.
     pub call: &'a Call,
-    /// Who calls.
+    /// The caller.
     pub identity: &'a Identity,
-    /// Everybody there is.
     pub directory: &'a Directory,
-    /// The version that the directory was made of.
+    /// The configuration from which `directory` was built.
     pub config: &'a Config,
-    /// What it may make something of.
     pub generated: &'a GeneratedValues,
 }
 
 impl<'a> CallContext<'a> {
-    /// The value of a parameter, if it has one.
     pub fn get(&self, name: &str) -> Option<&'a str> {
         self.call.parameters.get(name)
     }
 
-    /// The value of a parameter that has to be there.
+    /// Returns the value of a required parameter.
     pub fn required(&self, name: &str) -> Result<&'a str, ApiError> {
         self.call.parameters.required(name)
     }
 
-    /// The user that the call names, or who calls.
+    /// Returns the user named by the call, or else the caller.
     pub fn user_name(&self) -> Result<&'a str, ApiError> {
         self.get("UserName").or(self.identity.principal.name.as_deref()).ok_or_else(|| {
             let text = "Must specify userName when calling with non-User credentials";
@@ -104,17 +98,17 @@ impl<'a> CallContext<'a> {
         })
     }
 
-    /// Whether root calls, and names nobody else.
+    /// Whether the caller is root, and the call names no other user.
     pub fn is_about_root(&self) -> bool {
         self.get("UserName").is_none() && self.identity.principal.kind == PrincipalKind::Root
     }
 
-    /// The name, path and tags of what is to be made.
+    /// Returns the name, path and tags of the entity to create.
     pub fn entity_spec(&self, name: &'static str) -> Result<EntitySpec<'a>, ApiError> {
         Ok(EntitySpec { name: self.required(name)?, path: self.get("Path"), tags: self.tags()? })
     }
 
-    /// The tags that the call brings.
+    /// Parses the call's `Tags` parameter.
     pub fn tags(&self) -> Result<BTreeMap<String, String>, ApiError> {
         let mut tags = BTreeMap::new();
         for [key, value] in self.call.parameters.structures("Tags", ["Key", "Value"]) {
@@ -129,7 +123,7 @@ impl<'a> CallContext<'a> {
         Ok(tags)
     }
 
-    /// What the call is about.
+    /// Returns the ARN of the resource that the call acts on.
     pub fn resource(&self, target: Target) -> String {
         let directory = self.directory;
         let arn_for = |kind: &str, name: Option<&str>| {
@@ -169,7 +163,7 @@ impl<'a> CallContext<'a> {
         }
     }
 
-    /// The ARN and tags of what the call is about, if that exists and can have tags.
+    /// Returns the ARN and tags of the call's resource, if it exists and supports tags.
     fn entity(&self, target: Target) -> Option<(String, &'a BTreeMap<String, String>)> {
         let directory = self.directory;
         let user = |user: &'a User| (user.arn(), &user.entity.tags);
@@ -194,13 +188,13 @@ impl<'a> CallContext<'a> {
         }
     }
 
-    /// The ARN in a parameter. What is to be made has none yet, whatever the call says.
+    /// Returns the ARN in a parameter. Ignored for create calls, whose resource has no ARN yet.
     fn known_arn(&self, parameter: &str) -> Option<String> {
         let is_new = matches!(&*self.call.action, "CreatePolicy" | "CreateOpenIDConnectProvider");
         self.get(parameter).filter(|_| !is_new).map(str::to_owned)
     }
 
-    /// What a user or group will be that gets another name or path. Who renames one needs a right to both.
+    /// Returns the new ARN of a user or group whose name or path is being changed. The caller needs permission for both ARNs.
     pub fn renamed_arn(&self) -> Option<String> {
         let (kind, path, name, new_name) = match &*self.call.action {
             "UpdateUser" => {
@@ -217,8 +211,7 @@ impl<'a> CallContext<'a> {
         Some(format!("arn:aws:iam::{ACCOUNT}:{kind}{path}{name}"))
     }
 
-    /// The policy that will limit, or limits, the user or role that the call is about. Only a call that sets it says itself which: of others it is
-    /// the one that is there.
+    /// Returns the permissions boundary of the call's user or role: the requested one if the call sets it, and otherwise the stored one.
     fn boundary(&self) -> Option<&str> {
         let directory = self.directory;
         match &*self.call.action {
@@ -248,7 +241,7 @@ impl<'a> CallContext<'a> {
         }
     }
 
-    /// What conditions may ask about the call. Parameters that the operation does not read say nothing: anybody can add some.
+    /// Builds the condition context. Parameters that the operation does not use are ignored, because a caller can add any.
     pub fn context(&self, target: Target) -> Context {
         let mut context = caller::context(self.call, self.directory, &self.identity.principal);
         // IAM is a global service, with its endpoint in this region.

@@ -1,4 +1,4 @@
-//! Roles: who may assume one is for its trust policy to say.
+//! Assuming a role, subject to its trust policy.
 
 use super::super::Api;
 use super::super::call::{Call, Parameters};
@@ -15,7 +15,7 @@ use tenfour_metadata_client::api::Config;
 use tenfour_ops::requester::{Verdict, directory};
 use tenfour_ops::sessions::SessionKeyring;
 
-/// Longest session of who was in a role's session already, seconds.
+/// Maximum session duration with role chaining.
 const CHAINED_SECONDS_MAX: u64 = 3600;
 const SECONDS_MIN: u64 = 900;
 const SECONDS_DEFAULT: u64 = 3600;
@@ -47,21 +47,18 @@ pub async fn assume_role(api: &Api, call: &Call) -> Result<Xml, ApiError> {
     Ok(assumed.to_xml())
 }
 
-/// What a call says of the session that it wants.
+/// The parameters of a requested role session.
 pub struct SessionRequest<'a> {
     parameters: &'a Parameters,
     role: &'a str,
     session: &'a str,
-    /// The tags that it asks for.
     pub tags: SessionTags,
-    /// Who began it all.
     pub source_identity: Option<String>,
-    /// What the session of who asks hands on.
+    /// Condition keys inherited from the caller's session.
     pub inherited: Vec<(String, String)>,
 }
 
 impl<'a> SessionRequest<'a> {
-    /// Reads it.
     pub fn from_parameters(parameters: &'a Parameters) -> Result<Self, ApiError> {
         let role = parameters.required("RoleArn")?;
         if !role.starts_with("arn:") || !(20..=2048).contains(&role.len()) {
@@ -77,26 +74,25 @@ impl<'a> SessionRequest<'a> {
     }
 }
 
-/// Somebody who asks for a role.
+/// A caller that wants to assume a role.
 pub struct RoleCaller<'a> {
-    /// How.
     pub call: &'a Call,
-    /// Who, with its policies.
+    /// The caller, with its policies.
     pub identity: &'a Identity,
-    /// What conditions may ask about it.
+    /// Condition context of the request.
     pub context: Context,
     /// Such as `sts:AssumeRole`.
     pub action: &'static str,
-    /// It is in a role's session already.
+    /// Whether the caller is already in a role session (role chaining).
     pub is_chained: bool,
 }
 
-/// A role's new session.
+/// A new role session.
 pub struct AssumedRole {
     issued: IssuedCredentials,
-    /// As policies name it.
+    /// The assumed-role ARN.
     arn: String,
-    /// The role's id, and what the session is called.
+    /// `role-id:session-name`.
     id: String,
     source_identity: Option<String>,
 }
@@ -126,7 +122,7 @@ impl RoleCaller<'_> {
             self.context.add("sts:SourceIdentity", requested.clone());
         }
         let directory = directory(config);
-        // One that is not there is refused as one that may not be assumed.
+        // A missing role gets the same error as one that the caller may not assume.
         let role_name = request.role.rsplit('/').next().unwrap_or_default();
         let role = directory.role(role_name).ok().filter(|role| role.arn() == request.role);
         let Some((role, trust)) = role.and_then(|role| Some((role, directory.trust(role)?))) else {
@@ -178,7 +174,7 @@ impl RoleCaller<'_> {
         Ok(seconds)
     }
 
-    /// Asks the role's trust policy, and those of who asks.
+    /// Evaluates the role's trust policy together with the caller's policies.
     fn check_allowed(&self, action: &str, role: &str, trust: &NamedPolicy) -> Result<(), ApiError> {
         let Identity { principal, policies, boundary, session, .. } = self.identity;
         let (identity, boundary) = (policies.as_slice(), boundary.as_deref());
@@ -216,7 +212,7 @@ impl RoleCaller<'_> {
     }
 }
 
-/// The policies that limit a session: that in the call, and those that it names, as they are now.
+/// Returns the session policies: the inline one, and the current text of the managed ones.
 pub fn policies(config: &Config, parameters: &Parameters) -> Result<Vec<String>, ApiError> {
     let directory = directory(config);
     let managed = |arn: &str| {
@@ -234,7 +230,7 @@ pub fn policies(config: &Config, parameters: &Parameters) -> Result<Vec<String>,
 }
 
 impl AssumedRole {
-    /// What both ways to assume a role answer.
+    /// Builds the response elements common to `AssumeRole` and `AssumeRoleWithWebIdentity`.
     pub fn to_xml(&self) -> Xml {
         let Self { issued, arn, id, source_identity } = self;
         Xml::default()

@@ -1,4 +1,4 @@
-//! Credentials are made here, and the secret that they come from when there is none yet.
+//! Issues temporary credentials, and creates the secret that they are derived from on first use.
 
 use super::super::response::{ApiError, Xml};
 use std::sync::Arc;
@@ -12,33 +12,31 @@ use tenfour_ops::sessions::{
 };
 use tenfour_ops::{Backend, OpError, now_ms};
 
-/// How often the secret is tried to be made: each time somebody else changed who there is meanwhile.
+/// Maximum number of attempts to create the secret when identities are changed concurrently.
 const ATTEMPTS_MAX: usize = 8;
-/// What access keys are made of.
 const KEY_ALPHABET: &[u8; 32] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZ234567";
 const KEY_RANDOM_LENGTH: usize = 16;
 
-/// What credentials are to be issued for.
+/// Parameters of the temporary credentials to issue.
 pub struct CredentialsRequest {
-    /// Whose they are.
     pub subject: SessionSubject,
-    /// How long they are good.
+    /// Lifetime of the credentials.
     pub seconds: u64,
-    /// Policies that limit them.
+    /// Session policies.
     pub policies: Vec<String>,
-    /// Condition keys that they bring.
+    /// Condition keys that the session carries.
     pub context: Vec<(String, String)>,
 }
 
-/// Credentials, for the answer.
+/// Issued credentials, ready for the response.
 pub struct IssuedCredentials {
-    /// `Credentials`.
+    /// The `Credentials` element.
     pub credentials: Xml,
-    /// How full the token is, percent.
+    /// Token size as a percentage of the maximum.
     pub packed_percent: u64,
 }
 
-/// Buckets and users as they are now, with the secret that sessions come from.
+/// Returns the latest configuration and the session keyring, creating the keyring if there is none.
 pub async fn latest_config_and_keys(
     backend: &dyn Backend,
 ) -> Result<(Arc<Config>, Arc<SessionKeyring>), ApiError> {
@@ -58,7 +56,7 @@ pub async fn latest_config_and_keys(
     Err(ApiError::new("ServiceUnavailable", 503, "Too many concurrent changes to users. Please try again."))
 }
 
-/// Issues credentials by these users.
+/// Issues temporary credentials, based on the identities in `config`.
 pub fn issue(
     config: &Config,
     keys: &SessionKeyring,
@@ -87,7 +85,7 @@ pub fn issue(
     })
 }
 
-/// To the second, as Amazon writes them here.
+/// Formats a time with second precision, as AWS STS does.
 fn date(seconds: u64) -> String {
     iso_date(seconds * 1000).replace(".000Z", "Z")
 }

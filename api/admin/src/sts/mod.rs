@@ -1,4 +1,4 @@
-//! STS: temporary credentials, for users and for who may assume a role.
+//! STS: issues temporary credentials for users and assumed roles.
 
 mod assume;
 mod issue;
@@ -11,7 +11,7 @@ use crate::Api;
 use crate::call::Call;
 use crate::response::{ApiError, Xml};
 
-/// Answers a call of STS.
+/// Handles an STS call.
 pub async fn handle(api: &Api, call: &Call) -> Result<Xml, ApiError> {
     match call.action.as_str() {
         "AssumeRole" => assume::assume_role(api, call).await,

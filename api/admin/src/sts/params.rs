@@ -1,4 +1,4 @@
-//! What a call asks for: how long, limited by which policies, with which tags. Bounds and errors are Amazon's.
+//! Parses the parameters of STS calls: duration, session policies and tags. Limits and errors match AWS.
 
 use super::super::call::Parameters;
 use super::super::caller::TRANSITIVE_TAG_KEYS;
@@ -6,18 +6,17 @@ use super::super::response::ApiError;
 use std::ops::RangeInclusive;
 use tenfour_access::{Context, Policy};
 
-/// Longest policy in a call, characters; all of them together fit the token or are refused.
+/// Maximum length of an inline session policy. All session policies together must also fit in the token.
 const POLICY_CHARACTERS_MAX: usize = 2048;
-/// Most managed policies.
+/// Maximum number of managed session policies.
 const POLICY_ARNS_MAX: usize = 10;
-/// Most tags.
 const TAGS_MAX: usize = 50;
-/// Tags of a session, as conditions know them.
+/// Prefix of the condition keys for session tags.
 pub const PRINCIPAL_TAG: &str = "aws:PrincipalTag/";
-/// Who began it all, handed on always.
+/// Condition key for the source identity, which chained sessions always inherit.
 pub const SOURCE_IDENTITY: &str = "aws:SourceIdentity";
 
-/// What stands in a `ValidationError`.
+/// Builds a `ValidationError` in AWS's format.
 pub fn invalid(name: &str, value: &str, constraint: &str) -> ApiError {
     let text = format!(
         "1 validation error detected: Value '{value}' at '{name}' failed to satisfy constraint: {constraint}"
@@ -25,7 +24,7 @@ pub fn invalid(name: &str, value: &str, constraint: &str) -> ApiError {
     ApiError::new("ValidationError", 400, text)
 }
 
-/// A name of letters, digits and `+=,.@-_`.
+/// Reads a required name that consists of letters, digits and `+=,.@-_`.
 pub fn name<'a>(
     parameters: &'a Parameters,
     parameter: &str,
@@ -45,7 +44,7 @@ pub fn name<'a>(
     }
 }
 
-/// How many seconds the credentials are to be good.
+/// Reads `DurationSeconds`, the lifetime of the credentials.
 pub fn seconds(parameters: &Parameters, default: u64, bounds: RangeInclusive<u64>) -> Result<u64, ApiError> {
     let Some(value) = parameters.get("DurationSeconds") else { return Ok(default.min(*bounds.end())) };
     let constraint = || format!("Member must have value between {} and {}", bounds.start(), bounds.end());
@@ -53,7 +52,7 @@ pub fn seconds(parameters: &Parameters, default: u64, bounds: RangeInclusive<u64
     seconds.ok_or_else(|| invalid("durationSeconds", value, &constraint()))
 }
 
-/// The policy in a call, as it came.
+/// Validates the inline session policy, and returns its original text.
 pub fn policy(parameters: &Parameters) -> Result<Option<String>, ApiError> {
     let Some(text) = parameters.get("Policy") else { return Ok(None) };
     if text.chars().count() > POLICY_CHARACTERS_MAX {
@@ -65,7 +64,7 @@ pub fn policy(parameters: &Parameters) -> Result<Option<String>, ApiError> {
     Ok(Some(text.to_owned()))
 }
 
-/// The ARNs of managed policies in a call.
+/// Returns the ARNs of the managed session policies.
 pub fn policy_arns(parameters: &Parameters) -> Result<Vec<&str>, ApiError> {
     let arns = parameters.structures("PolicyArns", ["arn"]);
     if arns.len() > POLICY_ARNS_MAX {
@@ -75,17 +74,15 @@ pub fn policy_arns(parameters: &Parameters) -> Result<Vec<&str>, ApiError> {
     Ok(arns.into_iter().filter_map(|[arn]| arn).collect())
 }
 
-/// Tags of a session.
 #[derive(Default, Debug, PartialEq, Eq)]
 pub struct SessionTags {
-    /// Names and values.
+    /// Keys and values.
     pub all: Vec<(String, String)>,
-    /// The names of those that are handed on.
+    /// Keys of the tags that chained sessions inherit.
     pub transitive: Vec<String>,
 }
 
 impl SessionTags {
-    /// Those in a call.
     pub fn from_parameters(parameters: &Parameters) -> Result<Self, ApiError> {
         let given = parameters.structures("Tags", ["Key", "Value"]);
         let all: Vec<(String, String)> = given
@@ -96,7 +93,7 @@ impl SessionTags {
         Self { all, transitive }.validated()
     }
 
-    /// The same, if they are within bounds.
+    /// Checks the tags against AWS's limits.
     pub fn validated(self) -> Result<Self, ApiError> {
         let reject = |text: &str| Err(ApiError::new("ValidationError", 400, text.to_owned()));
         if self.all.len() > TAGS_MAX || self.transitive.len() > TAGS_MAX {
@@ -124,7 +121,7 @@ impl SessionTags {
         Ok(self)
     }
 
-    /// Says of a request what tags it wants.
+    /// Adds the requested tags to a request's condition context.
     pub fn add_to_context(&self, context: &mut Context) {
         for (key, value) in &self.all {
             context.add(&format!("aws:RequestTag/{key}"), value.clone());
@@ -135,7 +132,7 @@ impl SessionTags {
         }
     }
 
-    /// As the session will have them, with those that were handed on to it: these cannot be changed.
+    /// Returns the new session's condition keys: the requested tags plus the inherited ones, which cannot be overridden.
     pub fn session_tags(&self, inherited: &[(String, String)]) -> Result<Vec<(String, String)>, ApiError> {
         let is_tag = |name: &str, key: &str| {
             name.strip_prefix(PRINCIPAL_TAG).is_some_and(|known| known.eq_ignore_ascii_case(key))
@@ -151,7 +148,7 @@ impl SessionTags {
     }
 }
 
-/// What a session hands on to one that it begins: who began it all, and the tags that are named for it.
+/// Returns the condition keys that a chained session inherits: the source identity and the transitive tags.
 pub fn inherited(context: &[(String, String)]) -> Vec<(String, String)> {
     let transitive: Vec<&str> =
         context.iter().filter(|(name, _)| name == TRANSITIVE_TAG_KEYS).map(|(_, key)| key.as_str()).collect();

@@ -1,4 +1,4 @@
-//! What users ask about themselves, and for themselves.
+//! STS operations in which users query their own identity, or get temporary credentials derived from it.
 
 use super::super::Api;
 use super::super::call::Call;
@@ -15,24 +15,24 @@ use tenfour_ops::requester::directory;
 const SECONDS_MIN: u64 = 900;
 const SECONDS_DEFAULT: u64 = 43_200;
 const SECONDS_MAX: u64 = 129_600;
-/// Longest session of root.
+/// Maximum session duration for root.
 const ROOT_SECONDS_MAX: u64 = 3600;
 
-/// `GetCallerIdentity`: whoever has credentials may ask that.
+/// `GetCallerIdentity`, which any authenticated caller may use.
 pub fn get_caller_identity(call: &Call) -> Result<Xml, ApiError> {
     let (_, identity) = call.signer()?;
     let principal = &identity.principal;
     Ok(Xml::default().text("Arn", &principal.arn).text("UserId", &principal.id).text("Account", ACCOUNT))
 }
 
-/// `GetAccessKeyInfo`: every key is of the one account.
+/// `GetAccessKeyInfo`. All keys belong to the single account.
 pub fn access_key_info(call: &Call) -> Result<Xml, ApiError> {
     call.signer()?;
     call.parameters.required("AccessKeyId")?;
     Ok(Xml::default().text("Account", ACCOUNT))
 }
 
-/// For how long credentials are wanted, by who has an access key of its own.
+/// Returns the requested session duration. Rejects callers that already use session credentials.
 fn seconds(call: &Call) -> Result<u64, ApiError> {
     let (_, identity) = call.signer()?;
     if call.session.is_some() {
@@ -44,7 +44,7 @@ fn seconds(call: &Call) -> Result<u64, ApiError> {
     Ok(params::seconds(&call.parameters, SECONDS_DEFAULT, SECONDS_MIN..=SECONDS_MAX)?.min(max_seconds))
 }
 
-/// `GetSessionToken`: the same user, for some time.
+/// `GetSessionToken`: temporary credentials for the same user.
 pub async fn session(api: &Api, call: &Call) -> Result<Xml, ApiError> {
     let (requester, _) = call.signer()?;
     let seconds = seconds(call)?;
@@ -60,7 +60,7 @@ pub async fn session(api: &Api, call: &Call) -> Result<Xml, ApiError> {
     Ok(Xml::default().element("Credentials", issue::issue(&config, &keys, credentials_request)?.credentials))
 }
 
-/// `GetFederationToken`: somebody else, who may do what the user may and the call's policies allow.
+/// `GetFederationToken`: credentials for a federated user, limited to what both the caller's policies and the session policies allow.
 pub async fn get_federation_token(api: &Api, call: &Call) -> Result<Xml, ApiError> {
     const ACTION: &str = "sts:GetFederationToken";
     let (requester, _) = call.signer()?;
@@ -74,7 +74,7 @@ pub async fn get_federation_token(api: &Api, call: &Call) -> Result<Xml, ApiErro
     tags.add_to_context(&mut request);
     let (policies, mut context) = (policies(&config, &call.parameters)?, tags.session_tags(&[])?);
     if let Err(denial) = caller::authorise(call, &identity, ACTION, &arn, &request) {
-        // A user with buckets needs no policy to delegate part of its own rights. It chooses the name, so that must not add any.
+        // A user that can own buckets needs no policy to delegate part of its own rights. It chooses the name, so the name must not grant any more.
         if policies.is_empty() || requester.authorise(&config, ACTION, &arn).is_err() {
             return Err(denial);
         }

@@ -1,4 +1,4 @@
-//! Roles for who has a token of an identity provider: Kubernetes' service accounts, and people who log in there.
+//! Assuming a role with an identity provider's token, for Kubernetes service accounts and single sign-on users.
 
 use super::super::Api;
 use super::super::call::Call;
@@ -16,19 +16,19 @@ use tenfour_metadata_client::api::Config;
 use tenfour_ops::now_ms;
 use tenfour_ops::requester::directory;
 
-/// Where a token has tags for the session.
+/// Claim that carries session tags.
 const TAGS_CLAIM: &str = "https://aws.amazon.com/tags";
-/// Where it says who begins the session.
+/// Claim that carries the source identity.
 const SOURCE_IDENTITY_CLAIM: &str = "https://aws.amazon.com/source_identity";
-/// Claims that are of the token itself. All others can be asked about by conditions.
+/// Claims that describe the token itself. All other claims become condition keys.
 const TOKEN_METADATA_CLAIMS: [&str; 7] = ["iss", "exp", "iat", "nbf", "jti", "azp", "aud"];
 
-/// `AssumeRoleWithWebIdentity`. Nobody signs it: the token says who asks.
+/// `AssumeRoleWithWebIdentity`. The call is unsigned: the token authenticates the caller.
 pub async fn assume_role(api: &Api, call: &Call) -> Result<Xml, ApiError> {
     let mut request = SessionRequest::from_parameters(&call.parameters)?;
     let token = call.parameters.required("WebIdentityToken")?;
     let issuer = oidc::issuer(token).ok_or_else(|| invalid(oidc::INVALID_JWT_MESSAGE))?;
-    // Anybody can ask that: the metadata service is not asked for each.
+    // Try the cached configuration first, so that unauthenticated calls do not each query the metadata service.
     let provider = match provider(&api.backend().config(), &issuer) {
         Some(provider) => Some(provider),
         None => provider(&*api.users.refreshed().await?, &issuer),
@@ -38,7 +38,7 @@ pub async fn assume_role(api: &Api, call: &Call) -> Result<Xml, ApiError> {
     let claims = oidc::claims(token, &trusted, now_ms() / 1000, &api.issuers).await.map_err(to_api_error)?;
     let (config, keys) = issue::latest_config_and_keys(api.backend()).await?;
     if self::provider(&config, &issuer).as_ref() != Some(&trusted) {
-        // It was changed while its token was verified.
+        // The provider was changed while the token was being verified.
         return Err(unknown());
     }
 
@@ -57,7 +57,7 @@ pub async fn assume_role(api: &Api, call: &Call) -> Result<Xml, ApiError> {
         session: Vec::new(),
         owner: None,
     };
-    // These the session keeps: its role's policies may ask about them, or name a folder by them.
+    // The session keeps these claims, so that the role's policies can use them in conditions and policy variables.
     let kept = SESSION_CLAIMS.map(|claim| format!("{name}:{claim}"));
     request.inherited = condition_keys.into_iter().filter(|(key, _)| kept.contains(key)).collect();
     request.inherited.push(("aws:FederatedProvider".to_owned(), arn.clone()));
@@ -86,7 +86,7 @@ fn to_api_error(error: TokenError) -> ApiError {
     ApiError::new(code, 400, error.to_string())
 }
 
-/// The claims as condition keys: `id.example/realm:sub`. Of the audience it is the party that asked for the token, where the token names one.
+/// Converts claims to condition keys such as `id.example/realm:sub`. The audience is the authorized party (`azp`) if the token has one.
 fn conditions(name: &str, claims: &Claims) -> Vec<(String, String)> {
     let mut condition_keys = Vec::new();
     let mut add = |claim: &str, values: Vec<String>| {
@@ -108,7 +108,7 @@ fn conditions(name: &str, claims: &Claims) -> Vec<(String, String)> {
     condition_keys
 }
 
-/// The session's tags and its source identity, which a provider puts into its tokens.
+/// Extracts the session tags and source identity from a token's claims.
 fn session_attributes(claims: &Claims) -> Result<(SessionTags, Option<String>), ApiError> {
     let tags = claims.get(TAGS_CLAIM);
     let given = tags.and_then(|tags| tags.get("principal_tags")).and_then(Value::as_object);

@@ -1,21 +1,20 @@
-//! Lines in a file, which is replaced by a new one when it has its size. Whoever else moves it away, as logrotate does, finds a new one as well.
+//! An audit log file with size-based rotation. It is also reopened if another program, such as logrotate, moves it.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, ErrorKind, Write as _};
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
-/// Its owner writes it, its group may read it: who collects logs is seldom who serves.
+/// Group-readable, because log collectors rarely run as the gateway's user.
 const MODE: u32 = 0o640;
 
-/// Which file, and how much of it is kept.
+/// Path and rotation settings of the audit log file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FileTarget {
-    /// The file that is written.
     pub path: PathBuf,
-    /// With so many bytes it is renamed to `.1`, and that to `.2`; 0: never. What is no file, or a link, keeps its name.
+    /// Size at which the file is renamed to `.1`, `.1` to `.2`, and so on; 0 disables rotation. Symlinks and special files are never rotated.
     pub rotate_bytes: u64,
-    /// So many renamed ones are kept.
+    /// Number of rotated files to keep.
     pub keep: u32,
 }
 
@@ -26,11 +25,11 @@ pub(super) struct LogFile {
 
 struct OpenFile {
     file: File,
-    /// All that is whole of it.
+    /// Length of the complete lines in the file.
     bytes: u64,
     /// Device and inode.
     id: (u64, u64),
-    /// With so many bytes it is replaced.
+    /// Size at which the file is next rotated.
     rotate_at: u64,
 }
 
@@ -40,7 +39,7 @@ impl LogFile {
         Ok(Self { target, open })
     }
 
-    /// Writes lines whole, or none of them.
+    /// Writes all of `lines` or none of them.
     pub(super) fn write(&mut self, lines: &[u8]) -> io::Result<()> {
         let is_current = |open: &OpenFile| {
             std::fs::metadata(&self.target.path).is_ok_and(|metadata| id(&metadata) == open.id)
@@ -55,7 +54,7 @@ impl LogFile {
         let written = open.file.write_all(lines);
         match written {
             Ok(()) => open.bytes += lines.len() as u64,
-            // The beginning of a line would spoil the next one.
+            // Remove a partial line, which would corrupt the next one.
             Err(_) => open.file.set_len(open.bytes)?,
         }
         self.open = Some(open);
@@ -64,7 +63,7 @@ impl LogFile {
 }
 
 impl FileTarget {
-    /// A new file in place of one that is full. Where that cannot be, the full one goes on until as much again was written.
+    /// Rotates a full file and opens a new one. If rotation fails, keeps the full file, and retries after another `rotate_bytes`.
     fn rotate_and_reopen(&self, full: OpenFile) -> io::Result<OpenFile> {
         match rotate(&self.path, self.keep) {
             Ok(()) => OpenFile::open(self),
@@ -81,7 +80,7 @@ impl OpenFile {
     fn open(FileTarget { path, rotate_bytes, .. }: &FileTarget) -> io::Result<Self> {
         let file = OpenOptions::new().append(true).create(true).mode(MODE).open(path)?;
         let metadata = file.metadata()?;
-        // A pipe has no size, and `/dev/stdout` is a link to somebody else's file.
+        // Rotate only regular files: a pipe has no size, and `/dev/stdout` links to a file that is not ours.
         let is_regular_file = std::fs::symlink_metadata(path)?.is_file();
         let rotate_at = if is_regular_file && *rotate_bytes > 0 { *rotate_bytes } else { u64::MAX };
         Ok(Self { file, bytes: metadata.len(), id: id(&metadata), rotate_at })
@@ -92,7 +91,7 @@ fn id(metadata: &std::fs::Metadata) -> (u64, u64) {
     (metadata.dev(), metadata.ino())
 }
 
-/// Moves the file and its predecessors on by one; the last falls out.
+/// Renames the file and its predecessors to the next number, discarding the oldest.
 fn rotate(path: &Path, keep: u32) -> io::Result<()> {
     let numbered = |number: u32| {
         let mut name = path.as_os_str().to_owned();
@@ -140,7 +139,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (path, real) = (dir.path().join("audit.log"), dir.path().join("real"));
         let target = FileTarget { path: path.clone(), rotate_bytes: 4, keep: 1 };
-        // No file can take the place of a folder.
+        // A directory at the rotated name makes the rename fail.
         std::fs::create_dir_all(dir.path().join("audit.log.1")).unwrap();
         let mut file = LogFile::open(target.clone()).unwrap();
         for lines in ["one\n", "two\n", "six\n"] {

@@ -1,9 +1,8 @@
-//! The audit log: one line of JSON for each request and each further object that it touches, with who asked, from where, for what, and what was decided and done.
+//! The audit log: one JSON line for each request, and for each additional object that it touches, with the principal, source address, action, decision and result.
 //!
-//! A request writes its line into a queue in memory and goes on. One task takes what is there and hands it to the target, again and again until
-//! the target has it. When the queue is full, lines are dropped and counted; or, where that is wished, requests are refused before it is.
+//! A request appends its line to an in-memory queue and continues. A single task drains the queue to the target, retrying until it succeeds. When the queue is full, lines are dropped and counted or, if so configured, requests are rejected before it fills up.
 //!
-//! No line has a secret: no signature, no token, no query.
+//! Lines never contain secrets: no signatures, tokens or query strings.
 
 pub mod buckets;
 mod file;
@@ -35,70 +34,59 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 use writer::{Sink, Writer};
 
-/// Said while nothing is served since nothing could be logged.
+/// Error message for requests that are rejected because they cannot be logged.
 pub const UNAVAILABLE_MESSAGE: &str = "The gateway cannot write its audit log. Please try again shortly.";
 
-/// What is in the queue when the gateway ends has so long to be written.
+/// Time allowed for flushing the queue at shutdown.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How requests are logged.
 #[derive(Clone, Debug)]
 pub struct AuditConfig {
-    /// Where to.
     pub target: AuditTarget,
-    /// What happens while lines cannot be written.
     pub on_failure: OnFailure,
 }
 
-/// Where lines go.
+/// Destination of the audit log.
 #[derive(Clone, Debug)]
 pub enum AuditTarget {
-    /// A file.
     File(FileTarget),
-    /// A syslog server, each line as a message of RFC 5424.
+    /// A syslog server, which receives each line as an RFC 5424 message.
     Syslog(SyslogAddress),
-    /// POSTs with lists of lines.
+    /// An HTTP endpoint, which receives batches of lines as POSTs.
     Webhook {
-        /// Where to, `http://` or `https://`.
+        /// An `http://` or `https://` URL.
         url: String,
         /// Sent as `Authorization: Bearer`.
         token: Option<Token>,
     },
 }
 
-/// What happens while lines cannot be written.
+/// Behaviour while the audit log cannot be written.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum OnFailure {
-    /// Requests are served. When the queue is full, their lines are dropped and counted.
+    /// Keep serving requests. When the queue is full, drop and count their lines.
     #[default]
     Drop,
-    /// Requests are answered with 503.
+    /// Reject requests with 503.
     Refuse,
 }
 
-/// Why there is no log.
+/// Error opening the audit log.
 #[derive(Debug, Error)]
 pub enum AuditError {
-    /// The file cannot be written.
     #[error("failed to open the audit log {}: {source}", path.display())]
-    File {
-        /// Which.
-        path: PathBuf,
-        /// Why.
-        source: std::io::Error,
-    },
-    /// No webhook can be called so.
+    File { path: PathBuf, source: std::io::Error },
     #[error("invalid audit log webhook: {0}")]
     Webhook(EventsConfigError),
 }
 
-/// The log of a gateway; without a target by default. A clone writes to the same.
+/// A gateway's audit log, shared between clones. The default has no target.
 #[derive(Clone, Default)]
 pub struct AuditLog {
     log: Option<Arc<Log>>,
-    /// The last requests, where somebody may want to see them.
+    /// Recent requests, if they are kept for the console.
     recent: Option<Arc<RecentRequests>>,
-    /// Lines that are missing in the logs of buckets, which there are without a target as well.
+    /// Lines dropped from bucket access logs, which work even without an audit target.
     bucket_lines_dropped: Arc<AtomicU64>,
 }
 
@@ -115,7 +103,7 @@ impl std::fmt::Debug for AuditLog {
 }
 
 impl AuditLog {
-    /// Writes to a target from now on. A file has to be there, or to be creatable; whoever else is away may come later.
+    /// Starts writing to the configured target. A file must exist or be creatable; a remote target may be unavailable at first.
     pub fn open(config: AuditConfig) -> Result<Self, AuditError> {
         let sink = Sink::open(config.target)?;
         let queue = Arc::new(Queue::new(config.on_failure == OnFailure::Refuse));
@@ -124,22 +112,22 @@ impl AuditLog {
         Ok(Self { log: Some(Arc::new(log)), ..Self::default() })
     }
 
-    /// The same, which remembers the last requests too.
+    /// Also keeps recent requests in memory.
     pub fn with_recent(self) -> Self {
         Self { recent: Some(Arc::default()), ..self }
     }
 
-    /// The newest so many requests, as lines; `None` where they are not remembered.
+    /// Returns the log lines of the `limit` most recent requests, or `None` if they are not kept.
     pub fn recent(&self, limit: usize) -> Option<Vec<String>> {
         self.recent.as_ref().map(|recent| recent.lines(limit))
     }
 
-    /// Whether requests are logged, or remembered.
+    /// Whether requests are logged or kept in memory.
     pub fn is_enabled(&self) -> bool {
         self.log.is_some() || self.recent.is_some()
     }
 
-    /// Whether requests may be served: not while their lines would be lost, where that is not wished.
+    /// Whether new requests may be served. With `OnFailure::Refuse`, they may not while their lines could be lost.
     pub fn accepts_requests(&self) -> bool {
         self.log.as_ref().is_none_or(|log| log.on_failure == OnFailure::Drop || log.queue.has_space())
     }
@@ -173,7 +161,7 @@ impl AuditLog {
         }
     }
 
-    /// Lines that were written, and dropped, by the names of their counters.
+    /// Returns the counts of written and dropped lines, by counter name.
     pub fn counters(&self) -> Vec<(String, u64)> {
         let log_counters = self.log.iter().flat_map(|log| {
             [("audit_lines", &log.queue.written), ("audit_lines_dropped", &log.queue.dropped)]
@@ -182,12 +170,12 @@ impl AuditLog {
         all.map(|(name, count)| (name.to_owned(), count.load(Ordering::Relaxed))).collect()
     }
 
-    /// An empty collection of logs of buckets, whose missing lines are counted here.
+    /// Creates a buffer for bucket access logs, whose dropped lines are included in this log's counters.
     pub fn bucket_logs(&self) -> BucketLogs {
         BucketLogs::new(self.bucket_lines_dropped.clone())
     }
 
-    /// Writes what is left, when no request runs any more. What cannot be written within seconds is dropped.
+    /// Flushes the queue. Call it after the last request has finished. Lines not written within `SHUTDOWN_TIMEOUT` are lost.
     pub async fn close(&self) {
         let Some(log) = &self.log else { return };
         log.queue.close();

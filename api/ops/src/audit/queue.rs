@@ -1,13 +1,13 @@
-//! Lines that wait to be written: their text in one buffer, which the writer takes as a whole.
+//! The queue of unwritten audit lines: a single buffer, which the writer takes as a whole.
 
 use bytes::Bytes;
 use parking_lot::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use tokio::sync::Notify;
 
-/// Most that waits, bytes: of usual lines, some 30,000.
+/// Capacity of the queue; about 30,000 typical lines.
 const BYTES_MAX: usize = 16 << 20;
-/// With so much, requests are refused where that is wished: there is room for the lines of those that run.
+/// With `OnFailure::Refuse`, new requests are rejected above this size, which leaves space for the lines of those in flight.
 const ADMISSION_BYTES_MAX: usize = BYTES_MAX / 2;
 
 #[derive(Default)]
@@ -15,13 +15,13 @@ pub(super) struct Queue {
     pending: Mutex<PendingLines>,
     /// Lines of admitted requests are never dropped. The queue is bounded by admission instead: a multi-object delete alone has 1,000 lines.
     is_lossless: bool,
-    /// The writer waits for it.
+    /// Wakes the writer.
     arrived: Notify,
-    /// The target did not take what it was last given.
+    /// Whether the last write to the target failed.
     pub(super) is_failing: AtomicBool,
-    /// Lines that the target has.
+    /// Number of lines written to the target.
     pub(super) written: AtomicU64,
-    /// Lines that nobody has.
+    /// Number of lines dropped.
     pub(super) dropped: AtomicU64,
 }
 
@@ -36,7 +36,7 @@ impl Queue {
         Self { is_lossless, ..Self::default() }
     }
 
-    /// Keeps a line, with its end, if there is room. One that leaves room for others is kept only while requests are served.
+    /// Appends a newline-terminated line, or drops it if the queue is full. Low-priority lines are accepted only below the admission limit.
     pub(super) fn push(&self, line: &str, is_low_priority: bool) {
         let limit = match (is_low_priority, self.is_lossless) {
             (true, _) => ADMISSION_BYTES_MAX,
@@ -56,12 +56,12 @@ impl Queue {
         }
     }
 
-    /// Whether a request that begins now can be logged.
+    /// Whether a new request can be logged.
     pub(super) fn has_space(&self) -> bool {
         !self.is_failing.load(Ordering::Relaxed) && self.pending.lock().text.len() < ADMISSION_BYTES_MAX
     }
 
-    /// All lines that wait, as soon as there is one; `None` when none comes any more.
+    /// Waits for lines, and takes all of them. Returns `None` once the queue is closed and empty.
     pub(super) async fn take(&self) -> Option<Bytes> {
         loop {
             {

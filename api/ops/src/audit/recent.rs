@@ -1,6 +1,6 @@
-//! The last requests, in memory: what the console shows of who does what, also where nothing is logged.
+//! Keeps recent requests in memory for the console, even if no audit log is configured.
 //!
-//! A request leaves what it was as it is. It becomes text when somebody looks.
+//! Records are stored unformatted, and rendered only when they are viewed.
 
 use super::record::{METHOD_MAX, Record, SHORT_TEXT_MAX, TEXT_MAX, truncate};
 use crate::requester::Verdict;
@@ -10,14 +10,12 @@ use std::net::IpAddr;
 use std::time::Duration;
 use tenfour_access::Decision;
 
-/// Requests that are remembered: a few hundred bytes each, and 8 KiB at most.
+/// Number of requests kept. Each takes a few hundred bytes, and at most 8 KiB.
 pub const RECENT_REQUESTS_MAX: usize = 1000;
 
-/// The requests.
 #[derive(Default)]
 pub(super) struct RecentRequests(Mutex<VecDeque<OwnedRecord>>);
 
-/// One of them.
 struct OwnedRecord {
     time_ms: u64,
     request_id: Box<str>,
@@ -38,9 +36,9 @@ struct OwnedRecord {
 }
 
 impl RecentRequests {
-    /// Remembers a request, in place of the oldest when there are many. Who merely looks at the cluster would soon see nothing else: that is left out.
+    /// Adds a request, evicting the oldest if the buffer is full. Successful reads of the cluster's status are skipped, because they would crowd out everything else.
     pub(super) fn push(&self, record: &Record<'_>) {
-        // Below a domain for buckets, such a path is an object's: that is an action of S3.
+        // With virtual-hosted buckets, a `/-/` path can name an object, in which case the action is an S3 action.
         let is_admin_request = record.verdict.is_none_or(|verdict| verdict.action.starts_with("tenfour:"));
         if is_admin_request
             && record.method == "GET"
@@ -54,11 +52,11 @@ impl RecentRequests {
         let oldest = if all.len() >= RECENT_REQUESTS_MAX { all.pop_front() } else { None };
         all.push_back(owned);
         drop(all);
-        // Others need not wait for its memory.
+        // Free the memory outside the lock.
         drop(oldest);
     }
 
-    /// The newest so many, that one first, each as its line in the log.
+    /// Returns the log lines of the `limit` most recent requests, newest first.
     pub(super) fn lines(&self, limit: usize) -> Vec<String> {
         self.0.lock().iter().rev().take(limit).map(|owned| owned.record().line()).collect()
     }

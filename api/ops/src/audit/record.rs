@@ -1,4 +1,4 @@
-//! What is said of a request.
+//! The audit record of a request, and its JSON format.
 
 use crate::dates::iso_date;
 use crate::requester::Verdict;
@@ -8,53 +8,52 @@ use std::net::IpAddr;
 use std::num::NonZeroUsize;
 use std::time::Duration;
 
-/// Longest text of a field, bytes: a key of 1,024 bytes fits as it is sent. Many syslog servers cut messages off at 8 KiB.
+/// Maximum length of a field in bytes; enough for a percent-encoded 1,024-byte key. Many syslog servers truncate messages at 8 KiB.
 pub(super) const TEXT_MAX: usize = 3200;
-/// The same of what clients say of themselves, and of reasons.
+/// Maximum length of user agents, version ids and reasons.
 pub(super) const SHORT_TEXT_MAX: usize = 400;
-/// The same of methods: a client may invent one of any length.
+/// Maximum length of a method, since clients can send arbitrary ones.
 pub(super) const METHOD_MAX: usize = 32;
 
-/// One request.
+/// The audit record of one request.
 #[derive(Clone, Copy, Debug)]
 pub struct Record<'a> {
-    /// When it came, milliseconds since 1970.
+    /// Arrival time, in milliseconds since the Unix epoch.
     pub time_ms: u64,
-    /// The id that the client was told.
+    /// The request id returned to the client.
     pub request_id: &'a str,
     /// Position among the lines of the request; the first is 0.
     pub entry: usize,
-    /// From which address, where it is known.
+    /// The client's address, if known.
     pub source: Option<IpAddr>,
-    /// What carried it: `http`, `http+verbs` when its body went by RDMA, or `rdma`.
+    /// `http`, `http+verbs` if the body was transferred by RDMA, or `rdma`.
     pub transport: &'a str,
-    /// With which access key it was signed.
+    /// The access key that signed the request.
     pub access_key: Option<&'a str>,
-    /// What was decided.
+    /// The authorization decision.
     pub verdict: Option<&'a Verdict>,
-    /// The version of the resource, where it is known.
+    /// The version of the resource, if known.
     pub version_id: Option<&'a str>,
-    /// The method of HTTP, or what was done over RDMA; empty where that is not known.
+    /// The HTTP method or the RDMA operation; empty if unknown.
     pub method: &'a str,
     /// The path, with no query; empty over RDMA.
     pub path: &'a str,
-    /// The status of the answer; `None` when there was none, since the client had gone, and of errors over RDMA.
+    /// The response status. `None` if the client disconnected before the response, and for errors over RDMA.
     pub status: Option<u16>,
-    /// The code of an error.
+    /// The S3 error code.
     pub error: Option<&'a str>,
-    /// Bytes of the request's body, where it came whole.
+    /// Size of the request body, if it was received completely.
     pub bytes_in: Option<u64>,
-    /// Bytes of the answer's body that were sent.
+    /// Bytes of the response body that were sent.
     pub bytes_out: u64,
-    /// Until the last byte of the answer.
+    /// Time to the last byte of the response.
     pub duration: Duration,
-    /// What the client says it is.
     pub user_agent: Option<&'a str>,
-    /// Whether it was turned away since nothing could be logged: its line leaves room for those of requests that were served.
+    /// Whether the request was rejected because it could not be logged. Its line then has lower priority than those of served requests.
     pub is_shed: bool,
 }
 
-/// The line, in the order of its fields.
+/// The JSON form of a record, with the fields in output order.
 #[derive(Serialize)]
 struct Line<'a> {
     time: String,
@@ -94,7 +93,7 @@ struct Line<'a> {
 }
 
 impl Record<'_> {
-    /// As JSON, with the end of the line.
+    /// Returns the record as a newline-terminated JSON line.
     pub(super) fn line(&self) -> String {
         let verdict = self.verdict;
         let line = Line {
@@ -119,14 +118,14 @@ impl Record<'_> {
             duration_ms: (self.duration.as_secs_f64() * 1e6).round() / 1e3,
             user_agent: self.user_agent.map(|text| truncate(text, SHORT_TEXT_MAX)),
         };
-        // Text and numbers are always JSON.
+        // Serializing strings and numbers cannot fail.
         let mut json = serde_json::to_string(&line).unwrap_or_default();
         json.push('\n');
         json
     }
 }
 
-/// A text of a bounded length; one that is cut off says so.
+/// Truncates `text` to `max_len` bytes, and marks a truncation with an ellipsis.
 pub(super) fn truncate(text: &str, max_len: usize) -> Cow<'_, str> {
     if text.len() <= max_len {
         return Cow::Borrowed(text);
@@ -185,7 +184,7 @@ mod tests {
     #[test]
     fn line_always_fits_in_a_datagram() {
         const DATAGRAM_MAX: usize = 65_507;
-        // Nothing needs more room in JSON.
+        // Control characters have the longest JSON escapes.
         let long = "\u{1}".repeat(DATAGRAM_MAX);
         let verdict = Verdict {
             principal: "arn:aws:iam::000000000000:user/alice".into(),

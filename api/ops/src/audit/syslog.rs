@@ -1,6 +1,6 @@
-//! Lines as messages of syslog (RFC 5424): datagrams, or over TCP with their lengths in front (RFC 6587).
+//! Sends audit lines as syslog messages (RFC 5424), in datagrams or length-prefixed over TCP (RFC 6587).
 //!
-//! Syslog confirms nothing. What was sent into a connection that breaks a moment later may be lost.
+//! Syslog has no acknowledgements, so messages sent just before a connection breaks may be lost.
 
 use crate::dates::iso_date;
 use crate::now_ms;
@@ -16,10 +16,10 @@ use tokio::net::{TcpStream, UdpSocket, UnixDatagram};
 /// Facility 13 (log audit), severity 6 (informational).
 const PRIORITY: u32 = 13 * 8 + 6;
 
-/// Where a syslog server listens.
+/// Address of a syslog server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SyslogAddress {
-    /// A socket of this host, usually `/dev/log`.
+    /// A local socket, usually `/dev/log`.
     Unix(PathBuf),
     /// `udp://HOST:PORT`
     Udp(HostPort),
@@ -27,7 +27,6 @@ pub enum SyslogAddress {
     Tcp(HostPort),
 }
 
-/// Text that is no such address.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[error(
     "invalid syslog address {0:?}: expected a form such as /dev/log, udp://10.0.0.9:514 or tcp://10.0.0.9:601"
@@ -79,7 +78,7 @@ impl Syslog {
         Self { address, host, connection: None }
     }
 
-    /// Sends a line, and says whether it was not too long. A connection that fails is made anew for the next try.
+    /// Sends a line. Returns false if it is too long for a datagram. After an error, the next call reconnects.
     pub(super) async fn send(&mut self, line: &str) -> io::Result<bool> {
         let message = self.message(line);
         let mut connection = match self.connection.take().filter(Connection::is_open) {
@@ -119,7 +118,7 @@ impl Syslog {
 }
 
 impl Connection {
-    /// A server that has hung up is noticed before anything is lost to it.
+    /// Detects a server that has closed the connection, before a message is lost on it.
     fn is_open(&self) -> bool {
         let Self::Tcp(stream) = self else { return true };
         matches!(stream.try_read(&mut [0; 64]), Err(error) if error.kind() == io::ErrorKind::WouldBlock)

@@ -1,28 +1,26 @@
-//! Lines as POSTs, many at once: each body is a list of JSON.
+//! Sends audit lines to a webhook in batches, each a POST with a JSON array.
 //!
-//! What a target refuses is sent again in smaller parts, for it may have been too much at once. Whether a line that is refused alone will ever be
-//! taken is seen and not guessed from a status: a target that refuses an empty list as well refuses everything, as with a wrong token, and then
-//! everything waits until somebody has mended that.
+//! A rejected batch is retried in smaller parts, since it may have been too large. If a single line is rejected, the sink probes with an empty array instead of interpreting the status. If that is accepted, the line is dropped. Otherwise the target rejects everything, as with a wrong token, and all lines wait until it is fixed.
 
 use super::AuditError;
 use bytes::Bytes;
 use tenfour_outbound::events::webhook::Webhook;
 use tenfour_outbound::events::{SendError, Token};
 
-/// Most lines of one POST, bytes.
+/// Maximum size of a batch.
 const POST_BYTES_MAX: usize = 1 << 20;
 
-/// What became of the first lines, which have so many bytes.
+/// Result of a write, with the number of leading bytes that it consumed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum WriteOutcome {
     Written(usize),
-    /// The target will never take them.
+    /// The target will never accept these lines.
     Rejected(usize),
 }
 
 pub(super) struct WebhookSink {
     webhook: Webhook,
-    /// Most lines of the next POST, bytes. Less after a refusal, and then slowly more again.
+    /// Size limit of the next batch. Halved after a rejection, and then increased gradually.
     max_bytes: usize,
 }
 
@@ -32,7 +30,7 @@ impl WebhookSink {
         Ok(Self { webhook, max_bytes: POST_BYTES_MAX })
     }
 
-    /// Sends the first lines.
+    /// Sends one batch from the start of `lines`.
     pub(super) async fn send(&mut self, lines: &[u8]) -> Result<WriteOutcome, SendError> {
         loop {
             let first = first_lines(lines, self.max_bytes);
@@ -54,7 +52,7 @@ impl WebhookSink {
     }
 }
 
-/// As many whole lines as a POST of so many bytes has; one that is longer goes alone.
+/// Returns as many whole lines as fit in `max_bytes`, but at least one.
 fn first_lines(lines: &[u8], max_bytes: usize) -> &[u8] {
     if lines.len() <= max_bytes {
         return lines;
@@ -64,7 +62,7 @@ fn first_lines(lines: &[u8], max_bytes: usize) -> &[u8] {
     &lines[..end.map_or(lines.len(), |end| end + 1)]
 }
 
-/// No line has an end of line but its own.
+/// Joins lines into a JSON array. Newlines occur only as line terminators.
 fn json_array(lines: &[u8]) -> Bytes {
     let mut list = Vec::with_capacity(lines.len() + 2);
     list.push(b'[');
@@ -86,7 +84,7 @@ mod tests {
 
     type ReceivedBodies = Arc<Mutex<Vec<String>>>;
 
-    /// Takes lists of up to so many bytes, if any.
+    /// Starts a server that accepts bodies of up to `max_bytes`, or rejects everything if it is `None`.
     async fn mock_server(max_bytes: Option<usize>) -> (WebhookSink, ReceivedBodies) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let sink = WebhookSink::new(&format!("http://{}/", listener.local_addr().unwrap()), None).unwrap();

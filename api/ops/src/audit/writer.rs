@@ -1,4 +1,4 @@
-//! The task that hands lines to their target: all that wait at once, and the same again until the target has them.
+//! The task that drains the queue to the audit target in batches, retrying until each write succeeds.
 
 use super::file::LogFile;
 use super::queue::Queue;
@@ -16,13 +16,13 @@ use tenfour_types::Scaled as _;
 use tokio::task::JoinError;
 use tokio::time::{Instant, sleep, timeout};
 
-/// Lines that come within this are written together.
+/// Delay between batches, during which lines accumulate.
 const BATCH_DELAY: Duration = Duration::from_millis(20);
-/// Pause after a failure.
+/// Delay after a failed write.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
-/// A target that is elsewhere has so long.
+/// Timeout for sending to a remote target.
 const SEND_TIMEOUT: Duration = Duration::from_secs(10);
-/// What goes on is said so often.
+/// Minimum interval between warnings about a persistent failure.
 const WARN_INTERVAL: Duration = Duration::from_mins(1);
 
 #[derive(Debug, thiserror::Error)]
@@ -58,7 +58,7 @@ impl Sink {
         })
     }
 
-    /// Writes the first lines. After an error, they may be taken later.
+    /// Writes some leading lines. After an error, the same lines can be retried.
     async fn write(&mut self, lines: &Bytes) -> Result<WriteOutcome, WriteError> {
         match self {
             Self::File(file) => {
@@ -91,7 +91,7 @@ pub(super) struct Writer {
     sink: Sink,
     queue: Arc<Queue>,
     last_warning: Option<Instant>,
-    /// How many lines had been dropped when that was last said.
+    /// Value of the dropped counter at the last warning.
     dropped: u64,
 }
 
@@ -100,7 +100,7 @@ impl Writer {
         Self { sink, queue, last_warning: None, dropped: 0 }
     }
 
-    /// Until the queue is closed and empty.
+    /// Runs until the queue is closed and empty.
     pub(super) async fn run(mut self) {
         while let Some(mut lines) = self.queue.take().await {
             while !lines.is_empty() {

@@ -1,4 +1,4 @@
-//! Counters under names that are met as requests come: codes of errors, buckets. Who knows his counter waits for nobody.
+//! Counters keyed by names that are discovered at run time, such as error codes and buckets. Looking up an existing counter is lock-free.
 
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
@@ -7,18 +7,18 @@ use std::fmt::Debug;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// While all are kept, one in so many requests under other names looks again who makes way: that takes longer than a request may.
+/// While the map is full, only one in this many misses tries to evict, because eviction is too slow to attempt on every request.
 const EVICTION_CHECK_EVERY: usize = 1000;
 
 type CounterMap<T> = HashMap<Box<str>, Arc<T>>;
 
-/// So many counters at most.
+/// A bounded map of counters.
 #[derive(Debug)]
 pub struct NamedCounters<T> {
     counters: ArcSwap<CounterMap<T>>,
-    /// Held by who adds one.
+    /// Serializes insertions.
     insert_lock: Mutex<()>,
-    /// For how many there was no room since somebody made way.
+    /// Misses on a full map since the last insertion.
     rejected: AtomicUsize,
 }
 
@@ -29,7 +29,7 @@ impl<T> Default for NamedCounters<T> {
 }
 
 impl<T: Default> NamedCounters<T> {
-    /// The counter of that name. For a new one where there are `most` already, those make way that nobody needs to keep; `None` when all are kept.
+    /// Returns the counter for `name`, creating it if necessary. If there are already `limit` counters, evicts those that fail `should_keep`, and returns `None` if that frees no space.
     pub fn get(&self, name: &str, limit: usize, should_keep: impl Fn(&str) -> bool) -> Option<Arc<T>> {
         {
             let counters = self.counters.load();
@@ -60,7 +60,7 @@ impl<T: Default> NamedCounters<T> {
         Some(added)
     }
 
-    /// All of them, as they are now.
+    /// Returns the current map of counters.
     pub fn all(&self) -> Arc<CounterMap<T>> {
         self.counters.load_full()
     }

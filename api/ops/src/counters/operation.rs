@@ -1,75 +1,54 @@
-//! What requests do, as S3 calls it: the names under which they are counted. There are few of them, whatever clients ask for.
+//! The S3 operation names under which requests are counted. The set is small and fixed, whatever clients send.
 
 use tenfour_types::native;
 
-/// What a request does.
+/// The operation of a request, for metrics.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Operation {
-    /// An object, or a part of it.
     GetObject,
-    /// What is known of an object.
     HeadObject,
-    /// An object as a whole.
     PutObject,
-    /// An object from a browser's form.
     PostObject,
-    /// An object from another one.
     CopyObject,
-    /// One object goes.
     DeleteObject,
-    /// Many go.
     DeleteObjects,
-    /// An upload in parts begins.
     CreateMultipartUpload,
-    /// A part comes.
     UploadPart,
-    /// A part from another object.
     UploadPartCopy,
-    /// The parts become an object.
     CompleteMultipartUpload,
-    /// They go.
     AbortMultipartUpload,
-    /// The parts that have come.
     ListParts,
-    /// The uploads that are not complete.
     ListMultipartUploads,
-    /// Objects of a bucket, by either version of the call.
+    /// Both ListObjects and ListObjectsV2.
     ListObjects,
-    /// All their versions.
     ListObjectVersions,
-    /// Buckets.
     ListBuckets,
-    /// A new one.
     CreateBucket,
-    /// Whether there is one.
     HeadBucket,
-    /// One goes.
     DeleteBucket,
-    /// What belongs to an object beside its bytes: tags, locks, grants, attributes.
+    /// Object subresources: tags, locks, ACLs and attributes.
     ObjectSettings,
-    /// What belongs to a bucket: policies, rules, its location and the like.
+    /// Bucket subresources: policies, rules, location and so on.
     BucketSettings,
-    /// What a browser asks before the request that a page makes.
+    /// A CORS preflight request.
     Preflight,
     /// IAM and STS.
     Iam,
-    /// Nothing that S3 has.
+    /// Any request that matches no other operation.
     Other,
 }
 
-/// What a request names: a bucket by its host or its path, and a key in it.
+/// What a request addresses, by its host and path.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ResourceKind {
-    /// Neither.
+    /// Neither a bucket nor an object.
     Service,
-    /// A bucket.
     Bucket,
-    /// An object.
     Object,
 }
 
 impl Operation {
-    /// All of them, in their order.
+    /// All operations, in discriminant order.
     pub const ALL: [Self; 25] = [
         Self::GetObject,
         Self::HeadObject,
@@ -98,7 +77,7 @@ impl Operation {
         Self::Other,
     ];
 
-    /// That of a request over HTTP. `is_copy`: it names another object as its source.
+    /// Classifies an HTTP request. `is_copy` means that it names a copy source.
     pub fn from_http(method: &str, resource: ResourceKind, query: Option<&str>, is_copy: bool) -> Self {
         if method == "OPTIONS" {
             return Self::Preflight;
@@ -137,7 +116,7 @@ impl Operation {
         }
     }
 
-    /// That of a request over RDMA, of an object or of a bucket itself.
+    /// Classifies a request of the native RDMA protocol.
     pub fn from_native(operation: &native::Operation, is_bucket_request: bool) -> Self {
         match operation {
             native::Operation::List { .. } if is_bucket_request => Self::ListBuckets,
@@ -156,13 +135,12 @@ impl Operation {
         }
     }
 
-    /// Its name.
     pub fn name(self) -> String {
         format!("{self:?}")
     }
 }
 
-/// What a member of the query makes of a request to a bucket.
+/// Returns the operation that a query parameter selects in a bucket request.
 fn bucket_subresource_operation(method: &str, name: &str) -> Option<Operation> {
     Some(match name {
         "uploads" => Operation::ListMultipartUploads,
@@ -195,7 +173,7 @@ fn bucket_subresource_operation(method: &str, name: &str) -> Option<Operation> {
     })
 }
 
-/// The same of one to an object.
+/// Returns the operation that a query parameter selects in an object request.
 fn object_subresource_operation(method: &str, name: &str, is_copy: bool) -> Option<Operation> {
     Some(match (name, method) {
         ("uploads", "POST") => Operation::CreateMultipartUpload,

@@ -1,6 +1,6 @@
-//! All requests by what they do, how they end and what carries them: for Prometheus, for `tenfour top` and for the console.
+//! Request metrics by operation, status and transport, for Prometheus, `tenfour top` and the console.
 //!
-//! Each request adds to a handful of atomics when its last byte has gone. Nothing is allocated for one that succeeds, and nobody waits.
+//! Each request updates a few atomics after its last byte is sent. Recording a successful request neither allocates nor blocks.
 
 use super::Operation;
 use super::named::NamedCounters;
@@ -12,36 +12,35 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 use tenfour_types::metrics::{Histogram, HistogramSnapshot};
 
-/// Codes of errors that are told apart; S3 has fewer.
+/// Maximum number of distinct error codes; more than S3 defines.
 const CODES_MAX: usize = 256;
-/// How requests end: without an answer since the client had gone, or by the hundreds of their status.
+/// Status classes. `none` means that the client disconnected before the response.
 const STATUS_CLASSES: [&str; 6] = ["none", "1xx", "2xx", "3xx", "4xx", "5xx"];
 
-/// What carries a request and its body.
+/// The transport of a request and its body.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum RequestTransport {
-    /// HTTP.
     #[default]
     Http,
-    /// HTTP, and RDMA its body.
+    /// HTTP, with the body transferred by RDMA.
     HttpVerbs,
     /// The native protocol.
     Rdma,
 }
 
-/// As the audit log names them.
+/// The same names as in the audit log.
 const TRANSPORT_NAMES: [&str; 3] = ["http", "http+verbs", "rdma"];
 
 /// Counts requests since the gateway's start.
 #[derive(Debug)]
 pub struct RequestCounters {
-    /// By operation, end and carrier.
+    /// Latency by operation, status class and transport.
     latencies: Box<[Histogram]>,
-    /// By operation and carrier.
+    /// Traffic by operation and transport.
     flows: Box<[TrafficCounters]>,
     errors: NamedCounters<AtomicU64>,
     buckets: NamedCounters<BucketCounters>,
-    /// So many buckets are counted for themselves; none unless that is wished.
+    /// Maximum number of buckets with their own counters; 0 by default.
     buckets_max: AtomicUsize,
     slowest: SlowRequestLog,
 }
@@ -53,7 +52,7 @@ struct TrafficCounters {
     sent: AtomicU64,
 }
 
-/// The requests to one bucket.
+/// Request counters for one bucket.
 #[derive(Debug, Default)]
 pub struct BucketCounters {
     times: Histogram,
@@ -62,26 +61,24 @@ pub struct BucketCounters {
     sent: AtomicU64,
 }
 
-/// A request that is over.
+/// A finished request, as passed to `RequestCounters::record`.
 #[derive(Clone, Copy, Debug)]
 pub struct CompletedRequest<'a> {
-    /// What it did.
     pub operation: Operation,
-    /// What carried it.
     pub transport: RequestTransport,
-    /// Of the answer; `None` when the client had gone before.
+    /// The response status; `None` if the client disconnected first.
     pub status: Option<u16>,
-    /// The code of an error.
+    /// The S3 error code.
     pub error: Option<&'a str>,
-    /// Until the first byte of the answer.
+    /// Time to the first byte of the response.
     pub first_byte: Option<Duration>,
-    /// Until its last.
+    /// Time to the last byte of the response.
     pub duration: Duration,
-    /// Bytes of the request's body.
+    /// Bytes of the request body.
     pub received: u64,
-    /// Bytes of the answer's.
+    /// Bytes of the response body.
     pub sent: u64,
-    /// Its bucket, where that is counted for itself.
+    /// The bucket's own counters, if it has any.
     pub bucket: Option<&'a BucketCounters>,
 }
 
@@ -102,22 +99,22 @@ impl Default for RequestCounters {
 }
 
 impl RequestCounters {
-    /// From now on so many buckets are counted for themselves, those first that have requests first.
+    /// Enables per-bucket counters for the first `limit` buckets that receive requests.
     pub fn set_bucket_limit(&self, limit: usize) {
         self.buckets_max.store(limit, Ordering::Relaxed);
     }
 
-    /// Whether any are.
+    /// Whether per-bucket counters are enabled.
     pub fn has_bucket_counters(&self) -> bool {
         self.buckets_max.load(Ordering::Relaxed) > 0
     }
 
-    /// The counters of a bucket that is there. Where there are too many, those make way that are gone.
+    /// Returns the counters of an existing bucket. At the limit, those of deleted buckets are evicted.
     pub fn bucket(&self, name: &str, exists: impl Fn(&str) -> bool) -> Option<Arc<BucketCounters>> {
         self.buckets.get(name, self.buckets_max.load(Ordering::Relaxed), exists)
     }
 
-    /// Counts a request. `about` tells more of one that took long.
+    /// Records a request. `describe` supplies further details, and is called only for slow requests.
     pub fn latencies(&self, completed: &CompletedRequest<'_>, describe: impl FnOnce() -> SlowRequest) {
         let (operation, transport) = (completed.operation as usize, completed.transport as usize);
         let status_class =
@@ -136,7 +133,7 @@ impl RequestCounters {
         let is_error = completed.status.is_some_and(|status| status >= 400);
         if is_error {
             let status = || completed.status.unwrap_or_default().to_string();
-            // An answer without a body, as to a HEAD, has a status alone.
+            // A response without a body, such as to a HEAD, has no error code, so use the status.
             let code = completed.error.map_or_else(status, str::to_owned);
             if let Some(count) = self.errors.get(&code, CODES_MAX, |_| true) {
                 add(&count, 1);
@@ -159,7 +156,7 @@ impl RequestCounters {
         });
     }
 
-    /// What was counted so far; of operations, only what there was.
+    /// Returns a snapshot of the counters, omitting operations that had no requests.
     pub fn metrics(&self) -> RequestMetrics {
         let load = |value: &AtomicU64| value.load(Ordering::Relaxed);
         let mut metrics = RequestMetrics::default();
@@ -204,79 +201,79 @@ fn add(counter: &AtomicU64, amount: u64) {
     }
 }
 
-/// What a gateway has counted of its requests.
+/// A snapshot of a gateway's request metrics.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 pub struct RequestMetrics {
     /// By operation, status and transport.
     pub requests: Vec<RequestLatency>,
     /// By operation and transport.
     pub flows: Vec<RequestTraffic>,
-    /// Errors by their codes.
+    /// Error counts by code.
     pub errors: BTreeMap<String, u64>,
-    /// By name, where buckets are counted for themselves.
+    /// Per-bucket metrics by name, if enabled.
     pub buckets: BTreeMap<String, BucketMetrics>,
-    /// The slowest of the last minute or two, slowest first.
+    /// The slowest requests of the last one to two minutes, slowest first.
     pub slowest: Vec<SlowRequest>,
 }
 
-/// Requests that did the same and ended alike.
+/// Latency of the requests with one operation, status class and transport.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct RequestLatency {
-    /// As S3 calls it.
+    /// The S3 operation name.
     pub operation: String,
-    /// `2xx` and so on; `none` when the client had gone before the answer.
+    /// `2xx` and so on, or `none` if the client disconnected before the response.
     pub status: String,
     /// `http`, `http+verbs` when RDMA moved the body, or `rdma`.
     pub transport: String,
-    /// Until the last byte of the answer.
+    /// Time to the last byte of the response.
     pub times: HistogramSnapshot,
 }
 
-/// What requests brought and took that did the same.
+/// Traffic of the requests with one operation and transport.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct RequestTraffic {
-    /// As S3 calls it.
+    /// The S3 operation name.
     pub operation: String,
     /// See [`RequestLatency::transport`].
     pub transport: String,
-    /// Until the first byte of the answer.
+    /// Time to the first byte of the response.
     pub first_byte: HistogramSnapshot,
-    /// Bytes of their bodies.
+    /// Bytes of request bodies.
     pub received: u64,
-    /// Bytes of the answers' bodies.
+    /// Bytes of response bodies.
     pub sent: u64,
 }
 
-/// Requests to one bucket.
+/// Request metrics for one bucket.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct BucketMetrics {
-    /// Until the last byte of the answer.
+    /// Time to the last byte of the response.
     pub times: HistogramSnapshot,
-    /// Those answered with 4xx or 5xx.
+    /// Number of 4xx and 5xx responses.
     pub errors: u64,
-    /// Bytes of their bodies.
+    /// Bytes of request bodies.
     pub received: u64,
-    /// Bytes of the answers' bodies.
+    /// Bytes of response bodies.
     pub sent: u64,
 }
 
-/// All requests of one operation.
+/// Request metrics for one operation.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct OperationMetrics {
-    /// Until the last byte of the answer.
+    /// Time to the last byte of the response.
     pub times: HistogramSnapshot,
-    /// Until its first.
+    /// Time to the first byte of the response.
     pub first_byte: HistogramSnapshot,
-    /// Those answered with 4xx or 5xx.
+    /// Number of 4xx and 5xx responses.
     pub errors: u64,
-    /// Bytes of their bodies.
+    /// Bytes of request bodies.
     pub received: u64,
-    /// Bytes of the answers' bodies.
+    /// Bytes of response bodies.
     pub sent: u64,
 }
 
 impl RequestMetrics {
-    /// By operation alone.
+    /// Aggregates the metrics by operation.
     pub fn by_operation(&self) -> BTreeMap<String, OperationMetrics> {
         let mut all = BTreeMap::<String, OperationMetrics>::new();
         for completed in &self.requests {

@@ -1,6 +1,6 @@
-//! The slowest requests of the last minute or two, with what an operator needs to find them again.
+//! Keeps the slowest requests of the last one to two minutes, with the details that an operator needs to trace them.
 //!
-//! A request that is none of them costs two loads.
+//! Any other request costs only two atomic loads.
 
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -8,54 +8,51 @@ use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-/// So many are kept of each minute.
+/// Number of requests kept per minute.
 const KEPT_PER_MINUTE: usize = 10;
 const MINUTE_MS: u64 = 60_000;
-/// Longest path that is kept, bytes.
+/// Paths are truncated to this many bytes.
 const PATH_MAX: usize = 300;
 
 static START: LazyLock<Instant> = LazyLock::new(Instant::now);
 
-/// A request that took long.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 pub struct SlowRequest {
-    /// When it came, milliseconds since 1970.
+    /// Arrival time, in milliseconds since the Unix epoch.
     pub time_ms: u64,
-    /// The id that its client was told.
+    /// The request id returned to the client.
     pub id: String,
-    /// What it did.
     pub operation: String,
-    /// Bucket and key as they stand in the path.
+    /// Bucket and key, as they appear in the request path.
     pub path: String,
-    /// Of the answer; `None` when its client had gone before.
+    /// The response status; `None` if the client disconnected first.
     pub status: Option<u16>,
-    /// Until the first byte of the answer; `None` when there was none.
+    /// Time to the first byte of the response, if there was one.
     pub first_byte_seconds: Option<f64>,
-    /// Until its last byte.
+    /// Time to the last byte of the response.
     pub seconds: f64,
-    /// Of its body, and of the answer's.
+    /// Bytes of the request body.
     pub received: u64,
-    /// See `received`.
+    /// Bytes of the response body.
     pub sent: u64,
 }
 
-/// The slowest requests.
 #[derive(Debug, Default)]
 pub struct SlowRequestLog {
-    /// What is quicker is none of them, microseconds.
+    /// Requests that take no longer than this are not recorded.
     threshold_micros: AtomicU64,
-    /// When this minute ends, milliseconds after [`START`].
+    /// End of the current one-minute window, relative to [`START`].
     window_end_ms: AtomicU64,
     windows: Mutex<[Vec<SlowRequest>; 2]>,
 }
 
 impl SlowRequestLog {
-    /// A request took so long.
+    /// Records a request if it is among the slowest of the current window.
     pub fn record(&self, duration: Duration, request: impl FnOnce() -> SlowRequest) {
         self.record_at(START.elapsed(), duration, request);
     }
 
-    /// Those of this minute and of the one before, slowest first.
+    /// Returns the requests of the current and the previous window, slowest first.
     pub fn all(&self) -> Vec<SlowRequest> {
         self.all_at(START.elapsed())
     }
@@ -88,7 +85,7 @@ impl SlowRequestLog {
         all
     }
 
-    /// Begins another minute when this one is over.
+    /// Starts a new window if the current one has ended.
     fn rotate(&self, windows: &mut [Vec<SlowRequest>; 2], now: u64) {
         let window_end_ms = self.window_end_ms.load(Ordering::Relaxed);
         if now < window_end_ms {

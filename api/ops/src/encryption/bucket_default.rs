@@ -1,4 +1,4 @@
-//! How a bucket's objects are encrypted when their requests say nothing of it.
+//! A bucket's default encryption, which applies when a request specifies none.
 
 use serde::{Deserialize, Serialize};
 use tenfour_kms::EncryptionRequest;
@@ -6,49 +6,49 @@ use tenfour_metadata_client::api::Config;
 use tenfour_metadata_client::api::cluster::BucketSettings;
 use tenfour_types::{BucketName, Level};
 
-/// The document of a bucket that says so.
+/// Name of the rule among a bucket's documents.
 pub const DOCUMENT: &str = "encryption";
 
 /// From this level on, every gateway enforces [`Rule::blocks_customer_keys`].
 pub const BLOCKED_TYPES_LEVEL: Level = Level(4);
 
-/// The default of a bucket; by itself SSE-S3.
+/// A bucket's default encryption rule. The default value means SSE-S3.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Rule {
     /// SSE-KMS instead of SSE-S3.
     pub is_kms: bool,
-    /// The key of SSE-KMS; `None` for the default one.
+    /// The SSE-KMS key; `None` for the default key.
     pub key_id: Option<String>,
-    /// As clients set it and are told it.
+    /// `BucketKeyEnabled`, as set by and reported to clients.
     pub bucket_key: bool,
     /// Whether writes with SSE-C are denied; `None` if the configuration has no `BlockedEncryptionTypes`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub blocks_customer_keys: Option<bool>,
 }
 
-/// What a bucket's document says.
+/// The memoized result of parsing the bucket's document.
 struct ParsedRule(Option<Rule>);
 
 impl Rule {
-    /// That of a bucket. One that cannot be read leaves nothing unencrypted.
+    /// Returns a bucket's rule. An unparsable one falls back to SSE-S3, so that nothing is stored unencrypted.
     pub fn from_settings(settings: &BucketSettings) -> Option<Self> {
         let text = settings.documents.get(DOCUMENT)?;
         let read = || ParsedRule(Some(serde_json::from_str(text).unwrap_or_default()));
         settings.memo.get_or_init(read).0.clone()
     }
 
-    /// The same, by the bucket's name.
+    /// Like `from_settings`, by bucket name.
     pub fn for_bucket(config: &Config, bucket: &BucketName) -> Option<Self> {
         Self::from_settings(&config.settings_of(config.buckets.get(bucket)?.id))
     }
 
-    /// As a bucket keeps it.
+    /// Serializes the rule for storage.
     pub fn to_text(&self) -> String {
         serde_json::to_string(self).unwrap_or_default()
     }
 
-    /// What a request would say for it.
+    /// Returns the equivalent encryption request.
     pub fn to_request(&self) -> EncryptionRequest {
         match self.clone() {
             Self { is_kms: false, .. } => EncryptionRequest::S3,

@@ -1,11 +1,8 @@
-//! Encryption at rest, as clients ask for it and are told of it: by the cluster's key (SSE-S3), by a key that they name (SSE-KMS), or by one
-//! that they send with each request (SSE-C).
+//! Server-side encryption with the cluster's key (SSE-S3), a key that the client names (SSE-KMS), or a key that it sends with each request (SSE-C).
 //!
-//! [`WriteEncryption`] is what a write has: the object's data key, which its bytes are encrypted with on their way to the stripes, and what wraps
-//! it, which travels among the object's headers. All parts of an upload have one data key.
+//! [`WriteEncryption`] holds a write's data key, which encrypts the data on its way into stripes, and the wrapped key, which is carried among the object's headers. All parts of an upload share one data key.
 //!
-//! Invariant: what an object was stored with is told only to who may read it, and bytes of an SSE-C object only to who has its key. Checksums
-//! tell of the bytes: with SSE-KMS they need the right to the key, as those do.
+//! Invariant: an object's encryption parameters are revealed only to requesters that may read it, and SSE-C data only to those that supply its key. Checksums leak information about the data, so with SSE-KMS they require the same permission on the key.
 
 pub mod bucket_default;
 mod permission;
@@ -26,30 +23,30 @@ use tenfour_kms::{CustomerKey, EncryptionRequest, KeyError};
 use tenfour_types::level::VERSIONS;
 use tenfour_types::{BucketName, Encryption, EncryptionKind, Headers};
 
-/// What a gateway does of itself, beside its keys.
+/// A gateway's encryption settings, apart from its keys.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct EncryptionRules {
-    /// Objects are encrypted (SSE-S3) though neither their request nor their bucket says so.
+    /// Use SSE-S3 when neither the request nor the bucket specifies encryption.
     pub by_default: bool,
-    /// Clients' keys (SSE-C) are taken over plain HTTP too: everybody on the way can read them.
+    /// Accept SSE-C keys over plain HTTP, where anyone on the network path can read them.
     pub customer_keys_in_plain: bool,
 }
 
-/// How a write is encrypted; the default is not at all.
+/// The encryption of one write. The default value means plaintext.
 #[derive(Default)]
 pub struct WriteEncryption {
     data_key: Option<(DataKey, Encryption)>,
     customer: Option<CustomerKey>,
-    /// The key of SSE-KMS as it was named: the object keeps the id that was meant.
+    /// The SSE-KMS key as the client named it. The object stores the resolved id.
     key_name: Option<String>,
-    /// The bucket's default that was followed, where the request named nothing.
+    /// The bucket rule that this write relies on, if it relies on one. The write fails if the rule changes.
     applied_default: Option<Option<Rule>>,
-    /// How the key is used; `None` where the gateway itself does it.
+    /// The requester's use of the key; `None` for the gateway's own writes.
     key_use: Option<KeyUse>,
 }
 
 impl WriteEncryption {
-    /// A new object or upload, as its request asks for it, or else its bucket.
+    /// Prepares the encryption of a new object or upload, as specified by the request or else by the bucket.
     pub async fn new(
         backend: &dyn Backend,
         access: &AccessRequest,
@@ -63,7 +60,7 @@ impl WriteEncryption {
         Ok(write_encryption)
     }
 
-    /// An object that the gateway itself stores, as its bucket asks for it.
+    /// Prepares the encryption of an object that the gateway itself writes, following the bucket's default.
     pub async fn for_bucket_default(backend: &dyn Backend, bucket: &BucketName) -> Result<Self, OpError> {
         Self::generate(backend, bucket, None).await
     }
@@ -96,7 +93,7 @@ impl WriteEncryption {
         Ok(Self { data_key: Some(data_key), customer, key_name, applied_default, key_use: None })
     }
 
-    /// A part of an upload that was begun with these headers.
+    /// Prepares the encryption of a part. `upload` holds the headers that the upload was created with.
     pub async fn for_part(
         backend: &dyn Backend,
         access: &AccessRequest,
@@ -127,15 +124,14 @@ impl WriteEncryption {
                 let key_use = Some(
                     KeyUse::authorise(backend, access, &encryption, permission::MULTIPART_ACTIONS).await?,
                 );
-                // Who began the upload was told the context.
+                // The context was already returned when the upload was created.
                 let encryption = Encryption { context: None, ..encryption };
                 Ok(Self { data_key: Some((key, encryption)), customer, key_use, ..Self::default() })
             }
         }
     }
 
-    /// The object that an upload becomes which was begun so. It is refused as another part would be: with a key that is refused, nobody could read
-    /// it. A client's own key (SSE-C) does not come with the request.
+    /// Prepares the completion of an upload with this encryption. Applies the same checks as for a part, since the object would be unreadable with an unusable key. SSE-C is not checked, because the request carries no key.
     pub async fn for_completion(
         backend: &dyn Backend,
         access: &AccessRequest,
@@ -150,7 +146,7 @@ impl WriteEncryption {
         Ok(Self { data_key: Some((key, encryption.clone())), key_use, ..Self::default() })
     }
 
-    /// Says it in the headers of the new object or upload.
+    /// Records the encryption in the headers of the new object or upload.
     pub fn add_to_headers(&self, headers: &mut Headers) {
         if let Some((_, encryption)) = &self.data_key {
             attributes::put_encryption(headers, encryption);
@@ -160,14 +156,14 @@ impl WriteEncryption {
         }
     }
 
-    /// What answers say of it, as headers.
+    /// Returns the encryption headers of the response.
     pub fn response_headers(&self) -> Vec<(&'static str, String)> {
         let encryption = self.data_key.as_ref().map(|(_, encryption)| encryption);
         let headers = response_headers::for_object(encryption, self.customer.as_ref());
         headers.into_iter().chain(encryption.and_then(response_headers::context)).collect()
     }
 
-    /// Who writes, as long as the bucket's default is the one that is followed here, and the key may be used.
+    /// Wraps `authoriser`, so that the write also requires an unchanged bucket default and a usable key.
     pub fn guard<'a>(&'a self, authoriser: &'a dyn Authorise) -> EncryptionGuard<'a> {
         let encryption = self.data_key.as_ref().map(|(_, encryption)| encryption);
         EncryptionGuard::new(authoriser, self.applied_default.as_ref(), self.key_use.as_ref().zip(encryption))
@@ -186,7 +182,7 @@ impl WriteEncryption {
         }
     }
 
-    /// Stores an object or a part so.
+    /// Stores an object or part with this encryption.
     pub async fn store(
         &self,
         backend: &dyn Backend,
@@ -211,28 +207,28 @@ async fn admit_customer_key(backend: &dyn Backend, bucket: &BucketName) -> Resul
     if blocks(&rule) { Err(AccessError::Denied.into()) } else { Ok(rule) }
 }
 
-/// How everything is encrypted that nobody says anything of; not before the whole cluster can read it.
+/// Returns the gateway's default rule, if it is enabled and the cluster's level supports encryption.
 pub fn cluster_default(backend: &dyn Backend) -> Option<Rule> {
     (backend.encryption_rules().by_default && backend.level() >= VERSIONS).then(Rule::default)
 }
 
-/// Refuses a default by which nothing could be stored.
+/// Checks that objects can be stored under `rule`, by generating a data key.
 pub async fn validate_default(backend: &dyn Backend, rule: &Rule) -> Result<(), OpError> {
     Ok(backend.keys().generate_data_key(&backend.config(), &rule.to_request()).await.map(drop)?)
 }
 
-/// What is to be read of an object that is there.
+/// How much of an existing object a request reads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReadScope {
-    /// What is known of it, but for its checksums.
+    /// Metadata without checksums.
     Metadata,
-    /// That, and its checksums.
+    /// Metadata and checksums.
     Checksums,
-    /// Its bytes.
+    /// The object's data.
     Bytes,
 }
 
-/// Lets an object be read by who may, and has its key if it needs one.
+/// Checks the key permissions and SSE-C key that `scope` requires. If the data is to be read, gives the body its data key.
 pub async fn unlock(
     backend: &dyn Backend,
     access: &AccessRequest,
@@ -262,7 +258,7 @@ pub async fn unlock(
     Ok(())
 }
 
-/// Refuses who may not know the checksums of what is encrypted so, with the errors of a read. A service is not asked for its keys.
+/// Checks that the requester may see the checksums of an encrypted object, with the same errors as a read. Does not ask a key service to unwrap the key.
 pub async fn check_checksum_access(
     backend: &dyn Backend,
     access: &AccessRequest,
@@ -275,7 +271,7 @@ pub async fn check_checksum_access(
     Ok(())
 }
 
-/// Whether an answer may tell an object's checksums to who did not ask for them, by what is known here.
+/// Whether a response may include checksums that were not explicitly requested. Uses only cached state.
 pub fn may_reveal_checksums(
     backend: &dyn Backend,
     access: &AccessRequest,

@@ -1,4 +1,4 @@
-//! Keys of the keyring that are for those alone whom policies let use them, as with Amazon's KMS: beside what a request needs of S3.
+//! Authorization for restricted keys of the keyring. As with Amazon's KMS, using them requires KMS permissions in addition to the S3 ones.
 
 use crate::requester::{AccessRequest, Requester};
 use crate::transfer::AccessError;
@@ -8,14 +8,14 @@ use tenfour_kms::KeyManager;
 use tenfour_metadata_client::api::Config;
 use tenfour_types::Encryption;
 
-/// To store objects by a key.
+/// Actions required to store objects with a key.
 pub(super) const WRITE_ACTIONS: &[&str] = &["kms:GenerateDataKey"];
-/// To read them.
+/// Actions required to read objects.
 pub(super) const READ_ACTIONS: &[&str] = &["kms:Decrypt"];
-/// To add parts to an upload, and to complete it: all of them have the data key that was made when it began.
+/// Actions required to upload parts and complete an upload. They reuse the data key generated when the upload was created.
 pub(super) const MULTIPART_ACTIONS: &[&str] = &["kms:GenerateDataKey", "kms:Decrypt"];
 
-/// Refuses who may not use the key of an encryption for that: by what is known here, or by the newest policies when those refuse.
+/// Authorizes `actions` on the object's key against the cached configuration, and retries a denial against the latest one.
 pub(super) async fn admit(
     backend: &dyn Backend,
     access: &AccessRequest,
@@ -30,7 +30,7 @@ pub(super) async fn admit(
     }
 }
 
-/// Whether who asks may use the key for that, by what is known here. Only asked: nothing is refused if not.
+/// Whether the cached configuration allows `actions` on the key. The check is not audited.
 pub(super) fn is_allowed(
     backend: &dyn Backend,
     access: &AccessRequest,
@@ -53,7 +53,7 @@ fn decide(
     }
 }
 
-/// How a write uses its key: to be decided again by newer versions of keys and policies, until it is done.
+/// A write's use of a key. It is reauthorized against newer keys and policies until the write commits.
 pub(super) struct KeyUse {
     pub(super) keys: Arc<KeyManager>,
     pub(super) requester: Requester,
@@ -61,7 +61,7 @@ pub(super) struct KeyUse {
 }
 
 impl KeyUse {
-    /// By who is admitted to it now.
+    /// Authorizes the use, and records it for later checks.
     pub(super) async fn authorise(
         backend: &dyn Backend,
         access: &AccessRequest,
@@ -72,12 +72,12 @@ impl KeyUse {
         Ok(Self { keys: backend.keys(), requester: access.requester().clone(), actions })
     }
 
-    /// Whether policies let it go on.
+    /// Reauthorizes the use against `config`.
     pub(super) fn check(&self, config: &Config, encryption: &Encryption) -> Result<(), AccessError> {
         decide(&self.keys, &self.requester, config, encryption, self.actions)
     }
 
-    /// Whether the key is refused by now: what is stored with it could not be read.
+    /// Whether the key has become unusable, which would make the new data unreadable.
     pub(super) fn is_key_unusable(&self, config: &Config, encryption: &Encryption) -> bool {
         self.keys.is_key_unusable(config, encryption)
     }

@@ -1,4 +1,4 @@
-//! What clients ask for: in headers of HTTP, in fields of forms, or in what another protocol has in their place.
+//! Parses the encryption parameters of a request from HTTP headers, form fields or another protocol's equivalent.
 
 use crate::rejection::Rejection;
 use base64::Engine as _;
@@ -10,45 +10,45 @@ use tenfour_kms::{CustomerKey, EncryptionRequest};
 
 /// `AES256` (SSE-S3) or `aws:kms` (SSE-KMS).
 pub const METHOD: &str = "x-amz-server-side-encryption";
-/// The key of SSE-KMS.
+/// The SSE-KMS key id.
 pub const KEY_ID: &str = "x-amz-server-side-encryption-aws-kms-key-id";
-/// The context of SSE-KMS: JSON in base64.
+/// The SSE-KMS encryption context: base64-encoded JSON.
 pub const CONTEXT: &str = "x-amz-server-side-encryption-context";
-/// Whether SSE-KMS is to use a key of the bucket.
+/// Whether SSE-KMS should use a bucket key.
 pub const BUCKET_KEY: &str = "x-amz-server-side-encryption-bucket-key-enabled";
 /// The method of SSE-S3 and SSE-C.
 pub const AES256: &str = "AES256";
 /// The method of SSE-KMS.
 pub const KMS: &str = "aws:kms";
 const KMS_DSSE: &str = "aws:kms:dsse";
-/// Longest context, bytes of JSON: it is kept beside each object.
+/// Maximum size of the context's JSON in bytes. It is stored with each object.
 const CONTEXT_BYTES_MAX: usize = 4 << 10;
 
-/// The three headers by which a client gives its key (SSE-C).
+/// Names of the three headers that carry an SSE-C key.
 #[derive(Clone, Copy)]
 pub struct CustomerHeaders {
     /// Always [`AES256`].
     pub algorithm: &'static str,
     /// 32 bytes in base64.
     pub key: &'static str,
-    /// Their MD5 in base64.
+    /// The key's MD5 in base64.
     pub md5: &'static str,
 }
 
-/// That of the object itself.
+/// The SSE-C headers for the request's own object.
 pub const OBJECT_KEY_HEADERS: CustomerHeaders = CustomerHeaders {
     algorithm: "x-amz-server-side-encryption-customer-algorithm",
     key: "x-amz-server-side-encryption-customer-key",
     md5: "x-amz-server-side-encryption-customer-key-md5",
 };
-/// That of the object that is copied.
+/// The SSE-C headers for the source of a copy.
 pub const COPY_SOURCE_KEY_HEADERS: CustomerHeaders = CustomerHeaders {
     algorithm: "x-amz-copy-source-server-side-encryption-customer-algorithm",
     key: "x-amz-copy-source-server-side-encryption-customer-key",
     md5: "x-amz-copy-source-server-side-encryption-customer-key-md5",
 };
 
-/// Whether a header of this lower-case name speaks of encryption.
+/// Whether the lower-case header `name` concerns encryption.
 pub fn is_encryption_header(name: &str) -> bool {
     name.contains("-server-side-encryption")
 }
@@ -57,14 +57,14 @@ fn invalid(text: impl Into<String>) -> Rejection {
     Rejection::new("InvalidArgument", text.into())
 }
 
-/// What is said to who gives a key of its own, and asks for one of the cluster's too.
+/// Returns the error for combining SSE-C with another encryption method.
 pub fn conflicting_modes() -> Rejection {
     invalid(
         "Server Side Encryption with Customer provided key is incompatible with the encryption method specified",
     )
 }
 
-/// How a new object is to be encrypted; `None` when its request does not say. `is_secret`: nobody on the way could read a key.
+/// Parses the encryption requested for a new object; `None` if unspecified. `is_secure` says whether the connection may carry an SSE-C key.
 pub fn parse_for_write<T: AsRef<str>>(
     header: impl Fn(&str) -> Option<T>,
     is_secure: bool,
@@ -101,7 +101,7 @@ pub fn parse_for_write<T: AsRef<str>>(
     }
 }
 
-/// The key that a client gives, if it gives one.
+/// Parses and validates the SSE-C key, if the request has one.
 pub fn customer_key<T: AsRef<str>>(
     header: impl Fn(&str) -> Option<T>,
     names: CustomerHeaders,
@@ -138,7 +138,7 @@ pub fn customer_key<T: AsRef<str>>(
     Ok(Some(key))
 }
 
-/// By which clients know their keys apart.
+/// Returns the key's base64 MD5, by which clients identify it.
 pub fn key_md5(key: &CustomerKey) -> String {
     let mut md5 = Md5::new();
     md5.update(key.0.bytes());

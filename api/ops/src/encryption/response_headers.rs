@@ -1,4 +1,4 @@
-//! What clients are told of how an object is encrypted, as headers.
+//! Response headers that describe an object's encryption.
 
 use super::request_headers::{AES256, BUCKET_KEY, CONTEXT, KEY_ID, KMS, METHOD, OBJECT_KEY_HEADERS, key_md5};
 use base64::Engine as _;
@@ -9,7 +9,7 @@ use tenfour_types::{Encryption, EncryptionKind};
 /// A header and its value.
 pub type Header = (&'static str, String);
 
-/// What every answer says. The key of an SSE-C object is known by the request that has it.
+/// Returns the headers common to all responses. For SSE-C, the key's MD5 comes from the request.
 pub fn for_object(encryption: Option<&Encryption>, customer: Option<&CustomerKey>) -> Vec<Header> {
     let Some(encryption) = encryption else { return Vec::new() };
     match encryption.kind {
@@ -26,7 +26,7 @@ pub fn for_object(encryption: Option<&Encryption>, customer: Option<&CustomerKey
     }
 }
 
-/// What the answer to a write says besides.
+/// Returns the context header, which only responses to writes include.
 pub fn context(encryption: &Encryption) -> Option<Header> {
     encryption.context.as_ref().map(|json| (CONTEXT, BASE64.encode(json)))
 }

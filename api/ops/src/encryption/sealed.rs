@@ -1,4 +1,4 @@
-//! What stands around a write that is encrypted, or might have to be.
+//! Wrappers that add encryption to a write's source and to its authorization.
 
 use super::bucket_default::Rule;
 use super::permission::KeyUse;
@@ -8,7 +8,7 @@ use tenfour_encryption::DataKey;
 use tenfour_metadata_client::api::{Bucket, Config};
 use tenfour_types::{BucketName, Encryption, EncryptionKind};
 
-/// The bytes of a write, and the key that they are encrypted with.
+/// A write's data, and the key to encrypt it with.
 pub struct KeyedSource<'a> {
     pub(super) source: &'a mut dyn Source,
     pub(super) data_key: Option<(&'a DataKey, EncryptionKind)>,
@@ -44,7 +44,7 @@ impl Source for KeyedSource<'_> {
         self.data_key.map(|(key, _)| key)
     }
 
-    /// With its MD5 one could see whether an object is what one guesses, without its key.
+    /// A plaintext MD5 would allow confirming a guess of the contents without the key.
     fn hides_md5(&self) -> bool {
         self.data_key.is_some_and(|(_, kind)| kind != EncryptionKind::S3)
     }
@@ -54,8 +54,7 @@ impl Source for KeyedSource<'_> {
     }
 }
 
-/// Who may write, as long as the bucket's default is the one that was followed: a gateway that had not heard of a new one would else store
-/// plain text after the change was acknowledged. So would one that had not heard that the key is refused, or not for who writes.
+/// Authorizes a write only while the bucket's default is the one that it applied. Otherwise a gateway with a stale configuration could store plaintext after a new default was acknowledged. Also rechecks that the key is usable, and permitted to the writer.
 pub struct EncryptionGuard<'a> {
     inner: &'a dyn Authorise,
     applied_default: Option<&'a Option<Rule>>,
@@ -72,7 +71,7 @@ impl<'a> EncryptionGuard<'a> {
         Self { inner, applied_default, key, has_changed: AtomicBool::new(false) }
     }
 
-    /// Whether it was refused for that when it was decided last.
+    /// Whether the last check failed because the default changed or the key became unusable.
     pub(crate) fn has_changed(&self) -> bool {
         self.has_changed.load(Ordering::Relaxed)
     }

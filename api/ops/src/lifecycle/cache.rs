@@ -1,4 +1,4 @@
-//! Rules that were read once, for as long as their bucket's settings stay the same.
+//! Caches each bucket's parsed lifecycle rules until they change.
 
 use super::{DOCUMENT, Lifecycle};
 use parking_lot::Mutex;
@@ -7,18 +7,17 @@ use std::sync::Arc;
 use tenfour_metadata_client::api::cluster::BucketSettings;
 use tenfour_types::BucketId;
 
-/// Buckets whose rules are known at once.
+/// Maximum number of cached buckets. The cache is cleared when it is full.
 const CACHED_BUCKETS_MAX: usize = 1000;
 
-/// The rules of buckets that were asked for.
 #[derive(Default)]
 pub struct RulesCache(Mutex<BTreeMap<BucketId, CacheEntry>>);
 
-/// Rules, and the settings that they were read from.
+/// Parsed rules and the settings that they came from.
 type CacheEntry = (Arc<BucketSettings>, Arc<Lifecycle>);
 
 impl RulesCache {
-    /// The rules of a bucket with these settings; `None` when it has none.
+    /// Returns the bucket's rules, or `None` if it has none or they are unparsable.
     pub fn get(&self, bucket: BucketId, settings: &Arc<BucketSettings>) -> Option<Arc<Lifecycle>> {
         let text = settings.documents.get(DOCUMENT)?;
         let mut cache = self.0.lock();

@@ -1,33 +1,30 @@
-//! When something expires. As with S3 that is always at a midnight, UTC: the first one that is so many days away.
+//! Computes expiry times. As in S3, they are rounded up to the next midnight UTC.
 
 use super::{Filter, Lifecycle, Rule};
 use std::time::Duration;
 use tenfour_types::Attributes;
 
-/// When something expires, and which rule says so.
+/// An expiry time and the rule that sets it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Expiry<'a> {
-    /// Milliseconds since 1970.
+    /// Milliseconds since the Unix epoch.
     pub at_ms: u64,
     /// The id of the rule.
     pub rule: &'a str,
 }
 
-/// What rules look at of an object or a version.
+/// The properties of an object or version that rules match against.
 #[derive(Clone, Copy, Debug)]
 pub struct Subject<'a> {
-    /// Its key.
     pub key: &'a str,
-    /// Its bytes; a delete marker has none.
+    /// Size in bytes; 0 for a delete marker.
     pub size: u64,
-    /// Its tags.
     pub tags: &'a [(String, String)],
-    /// When it was stored, milliseconds since 1970.
+    /// Modification time in milliseconds since the Unix epoch.
     pub modified_ms: u64,
 }
 
 impl<'a> Subject<'a> {
-    /// An object, or a version.
     pub fn new(key: &'a str, size: u64, attributes: &'a Attributes, modified_ms: u64) -> Self {
         Self { key, size, tags: &attributes.tags, modified_ms }
     }
@@ -42,13 +39,13 @@ impl Filter {
     }
 }
 
-/// The first midnight that is so many days after a moment.
+/// Returns the first midnight that is at least `days` days after `moment_ms`.
 fn midnight_after(moment_ms: u64, days: u32, day: Duration) -> u64 {
     let day = day_ms(day);
     moment_ms.saturating_add(day.saturating_mul(days.into())).div_ceil(day).saturating_mul(day)
 }
 
-/// The midnight before a moment, or at it.
+/// Rounds down to midnight.
 pub fn midnight_before(moment_ms: u64, day: Duration) -> u64 {
     moment_ms - moment_ms % day_ms(day)
 }
@@ -57,7 +54,7 @@ fn day_ms(day: Duration) -> u64 {
     u64::try_from(day.as_millis()).unwrap_or(u64::MAX).max(1)
 }
 
-/// The first to come; of several, the one whose rule was given first.
+/// Returns the earliest expiry. Ties go to the earlier rule.
 fn earliest<'a>(due: impl Iterator<Item = (u64, &'a Rule)>) -> Option<Expiry<'a>> {
     due.min_by_key(|(at_ms, _)| *at_ms).map(|(at_ms, rule)| Expiry { at_ms, rule: &rule.id })
 }
@@ -67,7 +64,7 @@ impl Lifecycle {
         self.rules.iter().filter(move |rule| rule.is_enabled && rule.filter.matches(subject))
     }
 
-    /// When the current object expires.
+    /// Returns the expiry of a current object.
     pub fn object_expiry(&self, subject: &Subject<'_>, day: Duration) -> Option<Expiry<'_>> {
         earliest(self.rules_for(subject).filter_map(|rule| {
             let expiration = rule.expiration.as_ref()?;
@@ -76,7 +73,7 @@ impl Lifecycle {
         }))
     }
 
-    /// When a delete marker goes that is the only version of its key: at once where a rule asks for that, and else as an object would.
+    /// Returns the expiry of a delete marker that is its key's only version: immediate under `ExpiredObjectDeleteMarker`, and otherwise as for an object.
     pub fn marker_expiry(&self, subject: &Subject<'_>, day: Duration) -> Option<Expiry<'_>> {
         let mut marker_rules = self.rules_for(subject).filter(|rule| {
             rule.expiration.as_ref().is_some_and(|expiration| expiration.marker == Some(true))
@@ -85,7 +82,7 @@ impl Lifecycle {
         immediate.or_else(|| self.object_expiry(subject, day))
     }
 
-    /// When a version expires that was replaced at a moment, and of which there are so many newer ones that were replaced as well.
+    /// Returns the expiry of a version that became noncurrent at `replaced_ms` and has `newer` newer noncurrent versions.
     pub fn noncurrent_expiry(
         &self,
         subject: &Subject<'_>,
@@ -98,7 +95,7 @@ impl Lifecycle {
         }))
     }
 
-    /// When an upload is aborted that was begun at a moment.
+    /// Returns when an incomplete upload is aborted.
     pub fn upload_expiry(&self, key: &str, created_ms: u64, day: Duration) -> Option<Expiry<'_>> {
         let subject = Subject { key, size: 0, tags: &[], modified_ms: created_ms };
         earliest(

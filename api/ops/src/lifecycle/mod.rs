@@ -1,6 +1,6 @@
-//! Lifecycle rules of a bucket: what they are, and what they say of its objects. Nothing here waits or asks.
+//! Bucket lifecycle rules and their evaluation. This module does no I/O.
 //!
-//! They are kept as JSON among the bucket's settings. Whoever stores some has checked them (`http/service/lifecycle`).
+//! Rules are stored as JSON in the bucket's settings, after the HTTP layer has validated them.
 
 mod cache;
 mod due;
@@ -15,131 +15,127 @@ use std::time::Duration;
 
 /// The name of the document among a bucket's settings.
 pub const DOCUMENT: &str = "lifecycle";
-/// The day of the rules.
+/// The default length of a day in lifecycle rules.
 pub const DAY: Duration = Duration::from_hours(24);
 
-/// All rules of a bucket.
+/// A bucket's lifecycle configuration.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Lifecycle {
-    /// In the order in which they were given.
+    /// In the order of the configuration.
     pub rules: Vec<Rule>,
-    /// What the client said of transitions of small objects; told back.
+    /// The client's minimum object size setting for transitions. It is only echoed back.
     #[serde(default)]
     pub transition_minimum: Option<String>,
 }
 
-/// What becomes of some objects.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Rule {
-    /// Of no other rule of the bucket.
+    /// Unique within the bucket.
     pub id: String,
-    /// Else it says nothing.
     pub is_enabled: bool,
-    /// Of which objects.
     #[serde(default)]
     pub filter: Filter,
-    /// Of the current object.
+    /// Expiration of current objects.
     #[serde(default)]
     pub expiration: Option<Expiration>,
-    /// Of versions that were replaced.
+    /// Expiration of noncurrent versions.
     #[serde(default)]
     pub noncurrent: Option<Noncurrent>,
-    /// An upload that is not complete so many days after it was begun is aborted.
+    /// Days after initiation at which an incomplete upload is aborted.
     #[serde(default)]
     pub abort_days: Option<u32>,
 }
 
-/// Which objects a rule is for: those that have all of this.
+/// Selects the objects that a rule applies to. All conditions must hold.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Filter {
-    /// How it was written, since it is told back so.
+    /// The original syntax, kept so that the configuration is returned as it was written.
     #[serde(default)]
     pub form: FilterForm,
-    /// Their keys begin with this.
     #[serde(default)]
     pub prefix: Option<String>,
-    /// They have these tags, and maybe others.
+    /// Tags that an object must have, possibly among others.
     #[serde(default)]
     pub tags: Vec<(String, String)>,
-    /// They have more bytes.
+    /// Exclusive lower bound on the size in bytes.
     #[serde(default)]
     pub larger_than: Option<u64>,
-    /// They have fewer bytes.
+    /// Exclusive upper bound on the size in bytes.
     #[serde(default)]
     pub smaller_than: Option<u64>,
 }
 
-/// How a filter was written.
+/// The XML form of a filter.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub enum FilterForm {
-    /// With one condition, or none.
+    /// At most one condition.
     #[default]
     Single,
-    /// With several in an `And`.
+    /// Several conditions in an `And`.
     And,
-    /// As a prefix of the rule itself, without a filter: the form of older clients.
+    /// The legacy form: a prefix on the rule itself, without a filter.
     Rule,
 }
 
 /// When the current object expires.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Expiration {
-    /// So many days after it was stored.
+    /// Days after the object was stored.
     #[serde(default)]
     pub days: Option<u32>,
-    /// From this midnight on, milliseconds since 1970.
+    /// A fixed midnight, in milliseconds since the Unix epoch.
     #[serde(default)]
     pub date_ms: Option<u64>,
-    /// A delete marker goes when it is the only version of its key.
+    /// Remove a delete marker that is the only version of its key.
     #[serde(default)]
     pub marker: Option<bool>,
 }
 
-/// When versions that were replaced expire.
+/// When noncurrent versions expire.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Noncurrent {
-    /// So many days after that,
+    /// Days after the version became noncurrent.
     pub days: u32,
-    /// and not before so many newer ones of them are there.
+    /// Number of newest noncurrent versions to retain regardless of age.
     #[serde(default)]
     pub newer: Option<u32>,
 }
 
 impl Lifecycle {
-    /// As it is kept.
+    /// Serializes the rules for storage.
     pub fn to_text(&self) -> String {
-        // Only maps with keys that are no text do not become JSON.
+        // Serialization fails only for maps with non-string keys.
         serde_json::to_string(self).unwrap_or_default()
     }
 
-    /// Reads what is kept.
+    /// Parses the output of `to_text`.
     pub fn from_text(text: &str) -> Option<Self> {
         serde_json::from_str(text).ok()
     }
 
-    /// Whether it makes a difference to some rule which tags an object has.
+    /// Whether any enabled rule filters on tags.
     pub fn uses_tags(&self) -> bool {
         self.rules.iter().any(|rule| rule.is_enabled && !rule.filter.tags.is_empty())
     }
 
-    /// Prefixes that have all keys which an enabled rule of this kind is for; none lies within another, and they are in order.
+    /// Returns sorted, non-overlapping prefixes that cover all enabled rules that satisfy `predicate`.
     pub fn prefixes(&self, predicate: impl Fn(&Rule) -> bool) -> Vec<String> {
         let rules = self.rules.iter().filter(|rule| rule.is_enabled && predicate(rule));
         let mut all: Vec<String> = rules.map(|rule| rule.filter.prefix.clone().unwrap_or_default()).collect();
         all.sort_unstable();
-        // What begins with another one stands right behind it, or behind more of the kind.
+        // After sorting, the extensions of a prefix directly follow it.
         all.dedup_by(|next, kept| next.starts_with(kept.as_str()));
         all
     }
 }
 
 impl Rule {
-    /// Whether it says something of objects or versions.
+    /// Whether the rule expires objects or versions.
     pub fn affects_versions(&self) -> bool {
         self.expiration.is_some() || self.noncurrent.is_some()
     }
 
-    /// Whether it says something of uploads.
+    /// Whether the rule aborts uploads.
     pub fn affects_uploads(&self) -> bool {
         self.abort_days.is_some()
     }

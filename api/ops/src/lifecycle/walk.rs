@@ -1,34 +1,34 @@
-//! Goes over a bucket's versions in the order in which a group lists them, and finds what has expired.
+//! Finds expired versions in one pass over a metadata group's listing of a bucket.
 
 use super::{Lifecycle, Subject};
 use std::time::Duration;
 use tenfour_metadata_client::api::index::VersionEntry;
 
-/// Something that has expired.
+/// An expired object, version or delete marker.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Expired {
     /// A current object.
     Object(VersionEntry),
-    /// A version that was replaced, or a delete marker that was.
+    /// A noncurrent version or delete marker.
     Version(VersionEntry),
     /// A delete marker that is the only version of its key.
     Marker(VersionEntry),
 }
 
-/// Where it is: behind which version of which key.
+/// Scan state for the current key.
 #[derive(Default)]
 pub struct ExpiryScan {
     key: String,
-    /// When the version before was stored: then this one was replaced.
+    /// Modification time of the previous (newer) version, which is when the next one became noncurrent.
     newer_ms: u64,
-    /// Versions of the key that were replaced, so far.
+    /// Number of noncurrent versions of the key seen so far.
     noncurrent_count: u32,
-    /// The marker before, which goes if no other version follows.
+    /// A pending delete marker, which expires if no other version of the key follows.
     marker: Option<VersionEntry>,
 }
 
 impl ExpiryScan {
-    /// Takes the next version, and says what has expired by now.
+    /// Processes the next version. Returns the previous key's marker and this version, each if it has expired.
     pub fn next(
         &mut self,
         entry: VersionEntry,
@@ -56,19 +56,19 @@ impl ExpiryScan {
             }
         } else {
             self.marker = None;
-            // Of markers, and of versions that lost the one above them, it is not noted.
+            // `replaced_ms` is not recorded for markers, or for versions whose successor was deleted.
             let replaced_ms = Some(entry.attributes.replaced_ms).filter(|moment| *moment > 0);
             let replaced_ms = replaced_ms.unwrap_or(self.newer_ms);
             let is_due = is_due(rules.noncurrent_expiry(&subject, (replaced_ms, self.noncurrent_count), day));
             self.noncurrent_count += 1;
-            // What is locked stays until a later round.
+            // Locked versions are left for a later scan.
             (is_due && entry.attributes.is_deletable(now_ms, false)).then_some(Expired::Version(entry))
         };
         self.newer_ms = modified_ms;
         [before, expired]
     }
 
-    /// There is no further version.
+    /// Ends the current key, and returns its pending marker, if any.
     pub fn finish(&mut self) -> Option<Expired> {
         self.marker.take().map(Expired::Marker)
     }
@@ -82,7 +82,7 @@ mod tests {
 
     const DAY: Duration = Duration::from_millis(10);
 
-    /// `k1` is a version that was stored at 1, `k1-` a marker, `k1!` one that is held.
+    /// `k1` is a version of key `k` stored at time 1, `k1-` a delete marker, and `k1!` a version under legal hold.
     fn entries(text: &str) -> Vec<VersionEntry> {
         let mut last = String::new();
         let entry = |word: &str| {

@@ -1,4 +1,4 @@
-//! What somebody wants to do in a bucket.
+//! Authorises requests for a bucket and its objects.
 
 use super::bucket_policies::{BucketPolicies, PublicAccess, uses_object_tags};
 use super::{AccessQuery, RequestContext, Requester, identity_rules, overwrite};
@@ -20,7 +20,7 @@ use tenfour_types::{Attributes, BucketName};
 
 /// A request for a bucket, or for an object in it.
 ///
-/// One that names no action is granted to the bucket's owner and root alone: what nobody has mapped to an action is theirs.
+/// A request without actions is allowed only for the bucket's owner and root, so that unmapped operations fail closed.
 #[derive(Clone)]
 pub struct AccessRequest {
     requester: Requester,
@@ -38,7 +38,7 @@ struct AccessDetails {
     main_action: &'static str,
     key: Option<String>,
     resource: String,
-    /// Condition keys that the operation knows, and the head of the request does not say.
+    /// Condition keys supplied by the operation rather than by the request's headers.
     extra_keys: Vec<(String, String)>,
     /// Prefixes, in lower case, of the condition keys that must not come from the head of the request.
     ignored_prefixes: &'static [&'static str],
@@ -47,11 +47,11 @@ struct AccessDetails {
     initiator: Option<String>,
     /// Another request that has to be allowed as well.
     prerequisite: Option<AccessRequest>,
-    /// What conditions may ask about it, for who asks.
+    /// The cached condition context, and the identity for which it was built.
     context: Mutex<Option<(Arc<Identity>, Arc<Context>)>>,
 }
 
-/// What is known of the object that a request is for, where policies or lists of grants may speak of it.
+/// What is known about the target object, on which policies and ACLs may depend.
 #[derive(Clone, Default)]
 enum ObjectState {
     #[default]
@@ -66,22 +66,20 @@ impl AccessRequest {
         Self { requester, bucket, expected_owner, event_kind: EventKind::Put, details: Arc::default() }
     }
 
-    /// The bucket's name.
     pub fn bucket(&self) -> &BucketName {
         &self.bucket
     }
 
-    /// Who it is.
     pub fn requester(&self) -> &Requester {
         &self.requester
     }
 
-    /// The same, of a request of which this is known.
+    /// Attaches the request's context.
     pub fn with_arrival(self, arrival: Option<&RequestContext>) -> Self {
         Self { requester: self.requester.with_request_context(arrival), ..self }
     }
 
-    /// The same, for another object of the request, which gets its own line in the audit log.
+    /// Returns a copy for another object of the request, which gets its own line in the audit log.
     pub fn logged_separately(&self, version_id: Option<&str>) -> Self {
         let mut request = self.clone();
         if let Some(arrival) = &mut request.requester.arrival {
@@ -90,12 +88,12 @@ impl AccessRequest {
         request
     }
 
-    /// The same, when an object that it stores comes about in another way than by a PUT.
+    /// Sets the event kind, for an object that is created by something other than a PUT.
     pub fn with_event_kind(&self, kind: EventKind) -> Self {
         Self { event_kind: kind, ..self.clone() }
     }
 
-    /// The same, for these actions on an object, or on the bucket.
+    /// Returns a request for `actions` on the object `key`, or on the bucket.
     pub fn for_actions(&self, actions: &[&'static str], key: Option<&str>) -> Self {
         let (actions, key) = (actions.to_vec(), key.map(str::to_owned));
         let resource = self.resource(key.as_deref());
@@ -103,7 +101,7 @@ impl AccessRequest {
         self.with_details(AccessDetails { actions, main_action, key, resource, ..AccessDetails::default() })
     }
 
-    /// The same, for another action as well.
+    /// Adds an action that must also be allowed.
     pub fn and_action(&self, action: &'static str) -> Self {
         self.with_details(AccessDetails {
             actions: [&self.details.actions[..], &[action]].concat(),
@@ -111,7 +109,7 @@ impl AccessRequest {
         })
     }
 
-    /// The same, with condition keys that the head of the request does not say.
+    /// Adds condition keys that do not come from the request's headers.
     pub fn with_condition_keys(&self, extra_keys: Vec<(String, String)>) -> Self {
         if extra_keys.is_empty() {
             return self.clone();
@@ -148,7 +146,7 @@ impl AccessRequest {
         self.with_details(AccessDetails { initiator, ..self.details.copy() })
     }
 
-    /// The same, when it is known which object it is for; `None`: there is none.
+    /// Attaches the target object's attributes; `None` means that it does not exist.
     pub fn with_object(&self, object: Option<Attributes>) -> Self {
         self.with_details(AccessDetails {
             object: object.map_or(ObjectState::Absent, ObjectState::Present),
@@ -160,7 +158,7 @@ impl AccessRequest {
         Self { details: Arc::new(details), ..self.clone() }
     }
 
-    /// What belongs to the object that it is known to be for.
+    /// Returns the target object's attributes, if it was looked up and exists.
     pub fn object_attributes(&self) -> Option<&Attributes> {
         match &self.details.object {
             ObjectState::Present(attributes) => Some(attributes),
@@ -168,12 +166,12 @@ impl AccessRequest {
         }
     }
 
-    /// Whether it was looked for the object, and there was none.
+    /// Returns whether the object was looked up and does not exist.
     pub fn is_object_absent(&self) -> bool {
         matches!(self.details.object, ObjectState::Absent)
     }
 
-    /// Whether it was decided for an object that has other attributes, or for none.
+    /// Returns whether the decision was based on different attributes, or on the object's absence.
     pub fn is_stale_for(&self, object: &Attributes) -> bool {
         match &self.details.object {
             ObjectState::Unknown => false,
@@ -189,7 +187,7 @@ impl AccessRequest {
         }
     }
 
-    /// The bucket, by the cached version, or by the newest when that one refuses. For who signed nothing, that one was asked for before.
+    /// Authorises against the cached configuration, and retries with a fresh one on failure. For anonymous requests, it was already refreshed.
     pub async fn resolve_bucket(&self, backend: &dyn Backend) -> Result<Bucket, OpError> {
         match self.check(&backend.config()) {
             Err(_) if !self.requester.is_anonymous() => Ok(self.check(&*backend.refresh_config().await?)?),
@@ -197,7 +195,7 @@ impl AccessRequest {
         }
     }
 
-    /// Whether the decision depends on the object, which has to be [looked at](AccessRequest::with_object) first.
+    /// Returns whether the decision depends on the object, which must then be [looked up](AccessRequest::with_object) first.
     pub fn depends_on_object(&self, config: &Config) -> bool {
         let settings = config.buckets.get(&self.bucket).and_then(|bucket| config.settings.get(&bucket.id));
         self.needs_object_state(config, settings.map(|settings| &**settings))
@@ -205,7 +203,7 @@ impl AccessRequest {
 
     fn needs_object_state(&self, config: &Config, settings: Option<&BucketSettings>) -> bool {
         let is_unknown = matches!(self.details.object, ObjectState::Unknown) && self.details.key.is_some();
-        // A PUT that brings tags or a list is about the new object, not about the one that is there.
+        // Tags or an ACL in a PUT apply to the new object, not to the existing one.
         is_unknown
             && !self.details.actions.contains(&PUT_OBJECT)
             && self.details.actions.iter().any(|action| applies_to_existing_object(action))
@@ -221,7 +219,7 @@ impl AccessRequest {
                 || identity_policies_use_tags(config))
     }
 
-    /// Whether who asks may also do this to the same object. Only asked: nothing is refused if not.
+    /// Returns whether the requester may also perform `action` on the same object. A denial does not fail the request.
     pub fn also_allows(&self, config: &Config, action: &'static str) -> bool {
         self.with_details(AccessDetails { actions: vec![action], prerequisite: None, ..self.details.copy() })
             .is_allowed(config)
@@ -256,11 +254,11 @@ impl AccessRequest {
         visible
     }
 
-    /// Who asks, and the bucket, if both are there and the bucket's owner is the one that the client expects.
+    /// Resolves the requester and the bucket, and checks the expected bucket owner.
     fn resolve(&self, config: &Config) -> Result<(Arc<Identity>, Bucket), AccessError> {
         let identity = self.requester.identity(config)?;
         let bucket = config.buckets.get(&self.bucket).ok_or(AccessError::NoSuchBucket)?;
-        // Clients name the account, those of release 0.1 the access key.
+        // Clients send the account id; those of release 0.1 send the access key.
         let is_expected = |owner: &String| *owner == bucket.owner || owner == ACCOUNT;
         if self.expected_owner.as_ref().is_none_or(is_expected) {
             Ok((identity, bucket.clone()))
@@ -315,7 +313,7 @@ impl AccessRequest {
         })
     }
 
-    /// Which access control list lets who asks do this: that of the bucket, or that of the object, which stands among its attributes.
+    /// Returns the grant that allows `action`, from the bucket's ACL or from the object's, which is among its attributes.
     fn acl_grant(
         &self,
         bucket: &Bucket,
@@ -323,7 +321,7 @@ impl AccessRequest {
         identity: &Identity,
         action: &str,
     ) -> Option<String> {
-        // Who may put an object may say who else may use it.
+        // Permission to put an object includes setting its ACL in the same request.
         let is_put = action == "s3:PutObjectAcl" && self.details.actions.contains(&PUT_OBJECT);
         let action = if is_put { PUT_OBJECT } else { action };
         let ignores_public = || PublicAccess::from_settings(settings).ignores_acls;
@@ -344,7 +342,7 @@ impl AccessRequest {
             return context.clone();
         }
         let mut context = self.requester.context(config, identity);
-        // What the operation knows counts, not what the head says beside it.
+        // The operation's condition keys override those from the headers.
         context.retain(|key| !has_prefix(key, self.details.ignored_prefixes));
         overwrite(&mut context, &self.details.extra_keys);
         context.retain(|key| condition_keys::applies_to(key, self.details.main_action));
@@ -378,7 +376,7 @@ fn has_prefix(key: &str, prefixes: &[&str]) -> bool {
     prefixes.iter().any(|prefix| key.starts_with(prefix))
 }
 
-/// Whether a policy of anybody may bind something to the tags of objects.
+/// Returns whether any identity policy may have conditions on object tags.
 fn identity_policies_use_tags(config: &Config) -> bool {
     /// The number of such documents.
     #[derive(Default)]
@@ -421,11 +419,11 @@ impl Authorise for AccessRequest {
     }
 }
 
-/// Gets as far as to what the decision depends on. Nothing that it finds is told to the client before the decision.
+/// Authorises only the lookup on which a decision depends. Its result must not reach the client before the real decision.
 pub struct LookupAccess<'a>(pub &'a AccessRequest);
 
 impl LookupAccess<'_> {
-    /// Refuses who is not known, and a bucket that is not there.
+    /// Fails for an unknown requester or a missing bucket.
     pub async fn resolve_bucket(&self, backend: &dyn Backend) -> Result<Bucket, OpError> {
         match self.check(&backend.config()) {
             Err(_) if !self.0.requester.is_anonymous() => Ok(self.check(&*backend.refresh_config().await?)?),

@@ -1,4 +1,4 @@
-//! What a bucket's own documents say of access, read once for each version of them.
+//! A bucket's policy and public access block. The policy is parsed once per version of the bucket's settings.
 
 use super::stored_policy::{POLICY, StoredPolicy};
 use parking_lot::Mutex;
@@ -9,27 +9,27 @@ use tenfour_metadata_client::api::cluster::BucketSettings;
 use tenfour_types::BucketName;
 use tenfour_types::bugs::{Bug, is_planted};
 
-/// The document that says whether everybody may be let in.
+/// Name of the settings document with the public access block.
 pub const PUBLIC_ACCESS: &str = "publicAccessBlock";
 
-/// What the public access block of a bucket says.
+/// A bucket's public access block.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct PublicAccess {
-    /// No list of grants is taken that names everybody.
+    /// Reject new public ACLs.
     pub blocks_acls: bool,
-    /// Such lists do not count.
+    /// Ignore existing public ACLs.
     pub ignores_acls: bool,
-    /// No policy is taken that lets everybody in.
+    /// Reject new public policies.
     pub blocks_policy: bool,
-    /// Where there is such a policy, it lets nobody in from outside the account.
+    /// A public policy grants no access to principals outside the account.
     pub restricts_public: bool,
 }
 
 impl PublicAccess {
-    /// That of a bucket. New ones have everything on, and where it was removed all is off.
+    /// A new bucket has all four settings on; deleting its block turns them all off.
     pub fn from_settings(settings: &BucketSettings) -> Self {
         let document = settings.documents.get(PUBLIC_ACCESS);
-        // As this gateway writes it: each setting with its value.
+        // A substring match suffices, since the gateway writes this document in a fixed format.
         let has = |name: &str| document.is_none_or(|text| text.contains(&format!("<{name}>true</{name}>")));
         Self {
             blocks_acls: has("BlockPublicAcls"),
@@ -40,17 +40,17 @@ impl PublicAccess {
     }
 }
 
-/// The policy of a bucket.
+/// A bucket's parsed policy.
 pub(super) struct BucketPolicies {
-    /// `None` when it cannot be read: then nobody gets in but root.
+    /// `None` if the policy cannot be parsed, which denies everyone except root.
     pub(super) policy: Option<NamedPolicy>,
-    /// Whether it asks for the tags of objects.
+    /// Whether the policy's conditions may depend on object tags.
     pub(super) uses_object_tags: bool,
     pub(super) restricts_public: bool,
 }
 
 impl BucketPolicies {
-    /// Those of a bucket, if it has a policy.
+    /// Returns `None` if the bucket has no policy.
     pub(super) fn for_bucket(bucket: &BucketName, settings: &BucketSettings) -> Option<Arc<Self>> {
         static FIRST: Mutex<BTreeMap<BucketName, Arc<BucketPolicies>>> = Mutex::new(BTreeMap::new());
         let text = settings.documents.get(POLICY)?;
@@ -71,7 +71,7 @@ impl BucketPolicies {
     }
 }
 
-/// Whether a policy's text may bind something to the tags that an object has. One with escaped letters might.
+/// Returns whether a policy may have conditions on an object's existing tags. Conservatively true for text with Unicode escapes.
 pub(super) fn uses_object_tags(text: &str) -> bool {
     text.contains("\\u") || text.to_ascii_lowercase().contains("s3:existingobjecttag")
 }

@@ -1,4 +1,4 @@
-//! What a bucket's policy and ACL say about access logs that are written into it.
+//! Decides whether a bucket's policy and ACL allow access logs to be written into it.
 
 use super::base_context;
 use super::bucket_policies::BucketPolicies;
@@ -17,12 +17,12 @@ pub enum LogDelivery {
     Granted,
     /// Its policy denies that, or cannot be parsed.
     Denied,
-    /// Neither.
+    /// Neither granted nor denied.
     Unspecified,
 }
 
 impl LogDelivery {
-    /// For the object `key` in `target`, with logs of `source`.
+    /// Evaluates writing the logs of `source` to `key` in `target`.
     pub fn evaluate(config: &Config, source: &BucketName, target: &Bucket, key: &ObjectKey) -> Self {
         let settings = config.settings_of(target.id);
         let policies = BucketPolicies::for_bucket(&target.name, &settings);

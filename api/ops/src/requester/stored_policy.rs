@@ -7,7 +7,7 @@ use tenfour_access::{Policy, PolicyError};
 use tenfour_metadata_client::api::cluster::BucketSettings;
 use tenfour_types::Level;
 
-/// The document with a bucket's policy.
+/// Name of the settings document with the bucket's policy.
 pub const POLICY: &str = "policy";
 
 /// Gateways of earlier levels cannot parse a policy with ids.

@@ -13,7 +13,7 @@ pub struct Verdict {
     pub action: String,
     /// The resource ARN, such as `arn:aws:s3:::bucket/key`.
     pub resource: String,
-    /// Whether it may be done, and why.
+    /// Whether the action is allowed, and why.
     pub decision: Decision,
 }
 
@@ -42,7 +42,7 @@ struct State {
 }
 
 impl AuditTrail {
-    /// Records a decision. It replaces an earlier one on the same question, which was made with an older configuration.
+    /// Records a decision. It replaces an earlier one for the same action and resource, which was made with an older configuration.
     pub fn record(&self, verdict: Verdict) {
         let verdicts = &mut self.0.lock().verdicts;
         // A verdict without an action is a denial from before any action was evaluated.

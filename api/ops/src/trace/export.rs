@@ -1,6 +1,6 @@
-//! Who is traced, and the way to the collector: OTLP over HTTP, some requests in each message.
+//! Trace sampling, and batched export to a collector with OTLP over HTTP.
 //!
-//! Nobody waits for a collector. What it does not take is dropped and counted.
+//! Requests never wait for the collector. Spans that it does not accept are dropped and counted.
 
 use super::otlp::{FinishedRequest, message, spans};
 use super::{Trace, TraceParent};
@@ -15,40 +15,35 @@ use thiserror::Error;
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
-/// Spans that wait for the collector; what comes while there are so many is dropped.
+/// Maximum number of queued spans; further ones are dropped.
 const QUEUED_SPANS_MAX: usize = 20_000;
-/// Most spans of one message.
+/// Maximum number of spans per message.
 const MESSAGE_SPANS: usize = 1000;
-/// They are sent so often.
 const EXPORT_INTERVAL: Duration = Duration::from_secs(1);
-/// The collector has so long to take a message.
 const EXPORT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Where traces go, and of how many requests.
 #[derive(Clone, Debug, PartialEq)]
 pub struct TracingConfig {
-    /// The collector, such as `http://127.0.0.1:4318`.
+    /// URL of the collector, such as `http://127.0.0.1:4318`.
     pub endpoint: String,
-    /// The part of all requests that is traced, 0 to 1. Those whose clients trace them are in any case.
+    /// Fraction of requests to trace, from 0 to 1. Requests that their clients sample are always traced.
     pub sample: f64,
     /// This gateway's name.
     pub gateway: String,
 }
 
-/// Why nothing can be traced.
+/// An invalid tracing configuration.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum TracingError {
-    /// Not a URL that can be called.
     #[error(
         "invalid tracing.endpoint = {0:?}: must be the URL of an OTLP/HTTP collector, such as http://127.0.0.1:4318"
     )]
     Endpoint(String),
-    /// No part of all.
     #[error("invalid tracing.sample = {0}: must be the fraction of requests to trace, from 0 to 1")]
     Sample(String),
 }
 
-/// Traces requests; none by default. A clone is the same.
+/// Traces requests. The default is disabled, and clones share their state.
 #[derive(Clone, Default)]
 pub struct Tracer(Option<Arc<Shared>>);
 
@@ -67,7 +62,7 @@ struct Shared {
 }
 
 impl Tracer {
-    /// Sends traces from now on, on the runtime that this is called from, for as long as a clone of it is there.
+    /// Starts exporting traces on the current runtime, until the last clone is dropped.
     pub fn open(config: TracingConfig) -> Result<Self, TracingError> {
         if !(0.0..=1.0).contains(&config.sample) {
             return Err(TracingError::Sample(config.sample.to_string()));
@@ -92,7 +87,7 @@ impl Tracer {
         Ok(Self(Some(shared)))
     }
 
-    /// A trace for a request, if it is to have one; `parent` is what its client said.
+    /// Starts a trace if the request is sampled. `parent` returns the client's trace context.
     pub fn begin(&self, parent: impl FnOnce() -> Option<TraceParent>) -> Option<Arc<Trace>> {
         let shared = self.0.as_ref()?;
         let parent = parent();
@@ -103,7 +98,7 @@ impl Tracer {
         is_traced.then(|| Trace::new(parent))
     }
 
-    /// A request that was traced is over.
+    /// Queues the spans of a finished request.
     pub fn end(&self, trace: &Trace, finished: &FinishedRequest) {
         let Some(shared) = &self.0 else { return };
         let spans = spans(trace, finished);
@@ -118,7 +113,7 @@ impl Tracer {
         }
     }
 
-    /// Spans that the collector has taken, and that were dropped, by the names of their counters.
+    /// Returns the counts of exported and dropped spans, by counter name.
     pub fn metrics(&self) -> Vec<(String, u64)> {
         let counters_of = |shared: &Arc<Shared>| {
             [("trace_spans", &shared.sent), ("trace_spans_dropped", &shared.dropped)]

@@ -1,7 +1,6 @@
-//! Traces of single requests, for a collector of OpenTelemetry: what a request waited for, and which disk answered when.
+//! OpenTelemetry traces of individual requests: what a request waited for, and when each disk responded.
 //!
-//! A request that is traced has its trace around it while it is polled; what it waits for notes itself there. Nodes and metadata replicas are told
-//! nothing: a trace has the time of each of their answers, as the gateway saw it. Without a trace, each note costs one look.
+//! The trace is a task-local while the request is polled, and its operations record their spans there. It is not propagated to nodes or metadata replicas; their spans show response times as seen by the gateway. Without a trace, each span costs one task-local lookup.
 
 mod export;
 mod otlp;
@@ -16,38 +15,38 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use tenfour_types::{NodeId, ShardIndex, TargetId};
 
-/// Said of a disk whose answer nobody waited for any longer.
+/// Span error for a disk whose response was no longer awaited.
 pub const LATE: &str = "late: hedged with other disks";
-/// Of a large object, so many answers are told.
+/// Maximum number of child spans, which large objects can reach.
 const SPANS_MAX: usize = 1000;
 
 tokio::task_local! {
     static CURRENT: Arc<Trace>;
 }
 
-/// One request, and what it has waited for.
+/// The trace of one request.
 pub struct Trace {
     id: u128,
-    /// Of the request itself.
+    /// Id of the request's root span.
     span: u64,
     parent: Option<u64>,
     started: Instant,
-    /// The same, nanoseconds since 1970.
+    /// Start time in nanoseconds since the Unix epoch.
     started_nanos: u64,
     children: Mutex<Vec<ChildSpan>>,
 }
 
-/// Something that a request waited for.
+/// An operation that a request waited for.
 struct ChildSpan {
     name: &'static str,
     started: Instant,
     duration: Duration,
-    /// At whose disk.
+    /// Set for shard reads and writes.
     shard: Option<ShardLocation>,
     error: Option<String>,
 }
 
-/// A shard, and who was asked to store or send it.
+/// A shard, and the disk that it was written to or read from.
 #[derive(Clone, Copy, Debug)]
 pub struct ShardLocation {
     /// `None` if the target is not in the cluster map.
@@ -79,12 +78,12 @@ impl Trace {
     }
 }
 
-/// The trace of the request that is polled now.
+/// Returns the trace of the request that is being polled.
 pub fn current() -> Option<Arc<Trace>> {
     CURRENT.try_with(Arc::clone).ok()
 }
 
-/// Does something for a request.
+/// Runs `work` with `trace` as the current trace.
 pub fn sync_scope<T>(trace: Option<&Arc<Trace>>, work: impl FnOnce() -> T) -> T {
     match trace {
         Some(trace) => CURRENT.sync_scope(trace.clone(), work),
@@ -92,7 +91,7 @@ pub fn sync_scope<T>(trace: Option<&Arc<Trace>>, work: impl FnOnce() -> T) -> T 
     }
 }
 
-/// The same of what waits.
+/// Like `sync_scope`, for a future.
 pub async fn scope<F: Future>(trace: Option<Arc<Trace>>, work: F) -> F::Output {
     match trace {
         Some(trace) => CURRENT.scope(trace, work).await,
@@ -100,7 +99,7 @@ pub async fn scope<F: Future>(trace: Option<Arc<Trace>>, work: F) -> F::Output {
     }
 }
 
-/// Notes how long something takes, if it ends.
+/// Records a span for `work`, if it completes.
 pub async fn timed<F: Future>(name: &'static str, work: F) -> F::Output {
     let Some(trace) = current() else { return work.await };
     let started = Instant::now();
@@ -109,7 +108,7 @@ pub async fn timed<F: Future>(name: &'static str, work: F) -> F::Output {
     done
 }
 
-/// Notes how long a disk took for a shard, or that nobody waited for it any longer.
+/// Records a span for a shard operation that finished or was abandoned.
 pub fn shard(
     name: &'static str,
     started: Instant,

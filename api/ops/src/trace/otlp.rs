@@ -1,19 +1,19 @@
-//! Traces as OTLP has them in JSON. Ids are hexadecimal there, and numbers of 64 bits are texts.
+//! The OTLP JSON encoding of traces, in which ids are hexadecimal and 64-bit numbers are strings.
 
 use super::{ChildSpan, Trace};
 use serde_json::{Value, json};
 use std::time::Duration;
 
-/// Kinds of spans, by their numbers.
+/// OTLP span kinds.
 const INTERNAL: u8 = 1;
 const SERVER: u8 = 2;
 const CLIENT: u8 = 3;
-/// The status of a span that failed.
+/// OTLP status code of a failed span.
 const ERROR: u8 = 2;
-/// So much of a path is told, bytes: clients may send long ones, and many spans wait for a collector that is slow.
+/// Paths are truncated to this many bytes, since clients can send long ones, and many spans may queue for a slow collector.
 const PATH_MAX: usize = 1000;
 
-/// What became of a request that was traced.
+/// The result of a traced request.
 pub struct FinishedRequest {
     /// The S3 operation, which names the root span.
     pub operation: String,
@@ -23,13 +23,13 @@ pub struct FinishedRequest {
     pub method: String,
     /// The URL path, without the query.
     pub path: String,
-    /// `None` when the client had gone.
+    /// `None` if the client disconnected.
     pub status: Option<u16>,
     /// Total duration of the request.
     pub duration: Duration,
 }
 
-/// An attribute.
+/// Builds a string attribute.
 fn text(name: &str, value: &str) -> Value {
     json!({"key": name, "value": {"stringValue": value}})
 }
@@ -38,7 +38,7 @@ fn number(name: &str, value: u64) -> Value {
     json!({"key": name, "value": {"intValue": value.to_string()}})
 }
 
-/// The spans of a request: its own, and one for each thing that it waited for.
+/// Returns a request's root span, followed by its child spans.
 pub(super) fn spans(trace: &Trace, finished: &FinishedRequest) -> Vec<Value> {
     let id = format!("{:032x}", trace.id);
     let span =
@@ -90,7 +90,7 @@ pub(super) fn spans(trace: &Trace, finished: &FinishedRequest) -> Vec<Value> {
     std::iter::once(request).chain(child_spans).collect()
 }
 
-/// What is posted.
+/// Builds the body of an export request.
 pub(super) fn message(gateway: &str, spans: &[Value]) -> Vec<u8> {
     let resource = [text("service.name", "tenfour-gateway"), text("service.instance.id", gateway)];
     let scope = json!({"name": "tenfour", "version": env!("CARGO_PKG_VERSION")});

@@ -1,11 +1,10 @@
-//! What a client says of its own trace: the header `traceparent` of W3C's Trace Context.
+//! Parses the client's W3C Trace Context header, `traceparent`.
 
 use std::str;
 
-/// The name of the header.
 pub const TRACEPARENT: &str = "traceparent";
 
-/// The client's part of a trace.
+/// The client's trace context.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct TraceParent {
     /// The trace ID.
@@ -17,7 +16,7 @@ pub struct TraceParent {
 }
 
 impl TraceParent {
-    /// `VERSION-TRACE-SPAN-FLAGS`, in lower-case hexadecimal digits. Later versions may have more behind that.
+    /// Parses `VERSION-TRACE-SPAN-FLAGS` in lower-case hexadecimal. Later versions may append further fields.
     pub fn parse(text: &[u8]) -> Option<Self> {
         let text = str::from_utf8(text).ok()?;
         let mut parts = text.split('-');

@@ -1,8 +1,6 @@
-//! The bytes of a PUT or a part that come by RDMA: by READs from the client's memory, or out of memory that the client has written and
-//! can no longer reach.
+//! Receives the body of a PUT or part over RDMA: by READs from the client's memory, or from a staging buffer that the client has written and can no longer access.
 //!
-//! Invariant: `finish` succeeds only when exactly the announced bytes came, and every digest and checksum that the client gave of them is
-//! right.
+//! Invariant: `finish` succeeds only if exactly the announced number of bytes arrived, and every digest and checksum from the client is correct.
 
 use super::super::body::{ReceivedChunk, copy_chunk};
 use super::super::memory::Permit;
@@ -17,20 +15,20 @@ use tenfour_rdma::{Buffer, ForeignCompletion, RemoteAddress};
 use tenfour_types::native::{CHUNK_BYTES, CHUNKS_OPEN_MAX};
 use tenfour_types::{Checksum, ChecksumKind};
 
-/// What is to be found of the bytes.
+/// The checksums to verify and to compute for a body.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ExpectedChecksums {
-    /// Their MD5, when the client gave it.
+    /// The client's MD5, if any.
     pub md5: Option<[u8; 16]>,
-    /// Their checksum, when the client gave one.
+    /// The client's checksum, if any.
     pub checksum: Option<Checksum>,
-    /// The same, of a kind that is not kept.
+    /// The client's checksum, if its algorithm is one that is not stored.
     pub transient: Option<TransientChecksum>,
-    /// What is to be known of them in the end, besides.
+    /// Additional algorithms to compute for storage.
     pub stored_kinds: Vec<ChecksumKind>,
 }
 
-/// Bytes that come by RDMA.
+/// A request body that arrives over RDMA.
 pub struct TokenSource {
     size: u64,
     bytes_read: u64,
@@ -46,7 +44,7 @@ enum Transfer {
     Staged(Option<ReceivedChunk>),
 }
 
-/// READs of a client's memory, a few at a time.
+/// Reads a client's memory with a bounded number of concurrent READs.
 pub(super) struct Pull {
     connection: ConnectionGuard,
     remote: RemoteAddress,
@@ -61,7 +59,7 @@ impl Pull {
         Self { connection, remote, remaining: bytes, requested: 0, reads: VecDeque::new(), current: None }
     }
 
-    /// Begins as many READs as there is memory for; waits for some only when none is on its way.
+    /// Posts as many READs as memory allows. Waits for memory only if none is in flight.
     async fn post_reads(&mut self) -> Result<(), TransferError> {
         while self.reads.len() < CHUNKS_OPEN_MAX && self.remaining > 0 {
             let bytes = usize::try_from(self.remaining).unwrap_or(usize::MAX).min(CHUNK_BYTES);
@@ -89,7 +87,7 @@ impl Pull {
     async fn next(&mut self) -> Result<Option<ReceivedChunk>, TransferError> {
         self.post_reads().await?;
         let Some((read, ..)) = self.reads.front_mut() else { return Ok(None) };
-        // Not taken out before: who stores may give up meanwhile.
+        // Leave the READ queued until it completes, since this future may be dropped meanwhile.
         let read = read.done().await;
         let Some((_, bytes, permit)) = self.reads.pop_front() else { return Ok(None) };
         let buffer = read.map_err(|error| TransferError::Failed(error.to_string()))?;
@@ -102,7 +100,7 @@ impl TokenSource {
         Self::new(Transfer::Pull(pull), size, checks)
     }
 
-    /// Memory that the client can no longer reach.
+    /// Reads from a staging buffer that the client can no longer access.
     pub(super) fn staged(buffer: Buffer, permit: Permit, size: u64, checks: ExpectedChecksums) -> Self {
         let rest = 0..buffer.len();
         Self::new(Transfer::Staged(Some(ReceivedChunk { buffer, permit, remaining: rest })), size, checks)
@@ -125,8 +123,7 @@ impl TokenSource {
         }
     }
 
-    /// After a write that failed: waits until no READ is on its way any more. A client that hears of the refusal closes its memory, and a READ
-    /// of what is closed costs the connection, with all other transfers on it.
+    /// After a failed write, waits for outstanding READs. The client revokes its memory when it receives the error, and a READ of revoked memory would break the connection and all its other transfers.
     pub async fn drain(&mut self) {
         let Transfer::Pull(pull) = &mut self.transfer else { return };
         while let Some((mut read, ..)) = pull.reads.pop_front() {
@@ -134,7 +131,7 @@ impl TokenSource {
         }
     }
 
-    /// What to say of a write that failed: a transfer that broke off is not the fault of who stores.
+    /// Converts a write error to a rejection, preferring the transfer failure that caused it, if any.
     pub fn map_error(&mut self, error: WriteError) -> Rejection {
         match self.failure.take() {
             Some(failure) => failure.into(),

@@ -1,23 +1,22 @@
-//! Memory of a client, as the descriptor of a request names it.
+//! A range of client memory, as described by a request's RDMA descriptor.
 
 use tenfour_rdma::RemoteAddress;
 use tenfour_types::rdma_token::{DcDescriptor, RcToken, SessionId};
 
-/// See the module.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TokenMemory {
-    /// Its length; of a PUT, all that is stored.
+    /// Length in bytes; for a PUT, the size of the body.
     pub bytes: u64,
     pub(super) remote: RemoteAddress,
     pub(super) route: Route,
 }
 
-/// How it is reached.
+/// How the memory is reached.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Route {
-    /// Over a connection that stands.
+    /// Over an established connection.
     Connection(SessionId),
-    /// By a dynamically connected target, without one.
+    /// Through a dynamically connected (DC) target, without a connection.
     Target { number: u32, gid: Option<[u8; 16]>, lid: u16 },
 }
 
@@ -29,12 +28,12 @@ impl From<RcToken> for TokenMemory {
 }
 
 impl TokenMemory {
-    /// Whether a connection leads to it, which stands.
+    /// Returns whether the memory is reached over an established connection.
     pub fn is_connected(&self) -> bool {
         matches!(self.route, Route::Connection(_))
     }
 
-    /// What a descriptor of cuObject's names; `None` when that is no memory.
+    /// Converts a cuObject descriptor; `None` if it describes no valid buffer.
     pub fn from_dc_descriptor(descriptor: &DcDescriptor) -> Option<Self> {
         let (address, bytes) = descriptor.buffer()?;
         let DcDescriptor { key, lid, target: number, gid, .. } = *descriptor;

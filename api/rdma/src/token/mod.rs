@@ -1,16 +1,10 @@
-//! S3 over RDMA, steered by HTTP headers: connections to queue pairs of clients that know nothing of tenfour, and the bytes that go over
-//! them. What is said in HTTP is in `tenfour_s3`; what is said in a header is in `tenfour_types::rdma_token`.
+//! S3 over RDMA controlled by HTTP headers: connects to the queue pairs of third-party clients, and transfers bodies over them. The HTTP side is in `crate::http`; the header formats are in `tenfour_types::rdma_token`.
 //!
-//! Three shapes. A *connection* (`/.s3rdma-rc/connect`) stands for many transfers: each names the client's memory, which is read or
-//! written from here; the client can reach nothing of ours. A *target* (cuObject's) is the same without a connection: the descriptor says all that a
-//! device of the right kind has to know. A *transfer* (`/.hipobj-rc/…`) is agreed on one at a time; for a PUT the client writes
-//! into memory that is opened to its queue pair alone, exactly as long as the object, and closed before a byte is looked at.
+//! There are three modes. A *connection* (`/.s3rdma-rc/connect`) carries many transfers; each names client memory, which the gateway reads or writes, and the client can access no gateway memory. A *target* (cuObject) works the same way without a connection: its descriptor has everything that a suitable device needs. A *transfer* (`/.hipobj-rc/…`) is negotiated individually; for a PUT, the client writes into a buffer that is exposed only to its queue pair, is exactly as long as the object, and is revoked before any data is used.
 //!
-//! The device is opened, and memory registered, when the first client connects. Both are apart from those of the cluster and of the native
-//! protocol.
+//! The device is opened, and memory registered, when the first client connects. Both are separate from those of the cluster and of the native protocol.
 //!
-//! Invariant: bytes are hashed and stored only from memory that the client cannot change; what a request cannot be served with is refused,
-//! never replaced by no bytes.
+//! Invariants: data is hashed and stored only from memory that the client cannot change. A transfer that cannot be served is rejected, never treated as an empty body.
 
 mod incoming;
 mod memory;
@@ -46,33 +40,32 @@ use tenfour_types::rdma_token::headers::REPLY;
 use tenfour_types::rdma_token::{Psn, QueuePairToken, SessionId};
 use thiserror::Error;
 
-/// A device that could not be opened is tried again after so long.
+/// Delay before retrying to open a device.
 const REOPEN_INTERVAL: Duration = Duration::from_secs(10);
-/// One that is open is asked so often whether it is still there.
+/// Interval between checks that an open device still exists.
 const DEVICE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// What cuObject's targets admit by, unless its `rdma_dc_key` says otherwise.
+/// cuObject's default DC access key (its `rdma_dc_key` option).
 const DC_KEY: u64 = 0xffee_ddcc;
 
-/// How transfers that HTTP headers steer are served.
+/// Configuration of header-controlled RDMA transfers.
 #[derive(Debug, Clone)]
 pub struct TokenConfig {
-    /// Registered memory for all clients together, bytes. 0, the default: none is served, and every descriptor declined.
+    /// Total registered memory for clients, in bytes. The default, 0, disables the feature, and all descriptors are declined.
     pub memory_bytes: usize,
-    /// The address that clients reach the RDMA device by; without one, the first device and its first address that serve.
+    /// The address at which clients reach the RDMA device; by default, the first usable device and address.
     pub address: Option<IpAddr>,
-    /// The key of dynamically connected targets, which no descriptor tells; by default that of cuObject.
+    /// The access key of DC targets, which descriptors do not include; cuObject's by default.
     pub dc_key: u64,
-    /// A connection that moves nothing for so long ends; 5 minutes by default.
+    /// Idle connections are closed after this long; 5 minutes by default.
     pub idle_timeout: Duration,
-    /// A transfer that is agreed on runs within so long, or ends; 10 s by default.
+    /// A prepared transfer expires unless it starts within this time; 10 s by default.
     pub ready_timeout: Duration,
-    /// A client that is to write has written within so long; 30 s by default.
+    /// Maximum wait for a client's WRITE; 30 s by default.
     pub write_timeout: Duration,
-    /// Connections and transfers at once; 1,024 by default, and 256 of one user.
+    /// Maximum number of connections and transfers; 1,024 by default. One user may have 256.
     pub sessions_max: usize,
-    /// Times of the device.
+    /// Timeouts and other settings of the device.
     pub tunables: Tunables,
-    /// What was done.
     pub counters: Arc<TokenCounters>,
 }
 
@@ -92,33 +85,30 @@ impl Default for TokenConfig {
     }
 }
 
-/// Why bytes do not go by RDMA. Nothing was stored.
+/// Why an RDMA transfer failed. Nothing was stored.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum TransferError {
-    /// The descriptor is not valid, or names what is not there.
+    /// The descriptor is invalid, or refers to something that does not exist.
     #[error("{0}")]
     Invalid(String),
-    /// It is one that cannot be served here.
+    /// This gateway cannot serve the descriptor.
     #[error("{0}")]
     NotSupported(String),
-    /// The device says that the bytes were not moved.
+    /// The device reported that the transfer failed.
     #[error("The RDMA transfer failed: {0}. Nothing was stored.")]
     Failed(String),
     /// No registered memory, or too many connections.
     #[error("{0}")]
     Exhausted(&'static str),
-    /// More than one transfer of this kind can take.
+    /// The body exceeds the size limit of this kind of transfer.
     #[error(
         "A transfer of this kind is limited to {max_bytes} bytes. Send the object in parts, or raise rdma_token_memory."
     )]
-    TooLarge {
-        /// Bytes.
-        max_bytes: u64,
-    },
-    /// The transfer was not agreed on, has run, or was given up.
+    TooLarge { max_bytes: u64 },
+    /// The transfer was never prepared, has already run, or was cancelled.
     #[error("No such prepared transfer. It may have already run, or expired.")]
     NoSuchTransfer,
-    /// It is not as agreed.
+    /// The cookie does not match the prepared transfer.
     #[error("The cookie does not match the prepared transfer, which has been cancelled.")]
     WrongCookie,
 }
@@ -156,51 +146,50 @@ impl From<ForeignError> for TransferError {
     }
 }
 
-/// Serves descriptors. One for a gateway.
+/// Serves RDMA descriptors; one per gateway.
 pub struct TokenService {
     config: TokenConfig,
     device: tokio::sync::Mutex<Device>,
     sessions: Arc<Sessions>,
-    /// The pool, once there is one.
+    /// Set once the device has been opened.
     pool: Mutex<Option<Pool>>,
 }
 
 enum Device {
     Closed,
     Failed(Instant, String),
-    /// Since when it was not looked at.
+    /// With the time of the last check.
     OpenDevice(Arc<OpenDevice>, Instant),
 }
 
-/// The device, and what users have of it.
+/// An open device, and its per-user limits.
 struct OpenDevice {
     domain: ForeignDomain,
     users: ConnectedUsers,
 }
 
 impl TokenService {
-    /// Opens nothing yet.
+    /// Creates the service without opening the device.
     pub fn new(config: TokenConfig) -> Self {
         let sessions = Sessions::new(config.sessions_max, config.idle_timeout.scaled());
         Self { config, device: tokio::sync::Mutex::new(Device::Closed), sessions, pool: Mutex::default() }
     }
 
-    /// What was done.
     pub fn counters(&self) -> &TokenCounters {
         &self.config.counters
     }
 
-    /// Connections and transfers that exist.
+    /// Returns the number of connections and prepared transfers.
     pub fn session_count(&self) -> usize {
         self.sessions.count()
     }
 
-    /// Registered memory that clients hold, bytes.
+    /// Returns the bytes of registered memory that clients hold.
     pub fn used_bytes(&self) -> usize {
         self.pool.lock().as_ref().map_or(0, |pool| pool.capacity_bytes() - pool.free_bytes())
     }
 
-    /// Why none is served, if that is so whatever the descriptor.
+    /// Returns the reason if this gateway can serve no descriptors at all.
     pub fn unavailable_reason(&self) -> Option<String> {
         if self.config.memory_bytes == 0 {
             let text = "RDMA transfers are disabled on this gateway (see rdma_listen and rdma_token_memory): send the body over HTTP.";
@@ -210,13 +199,13 @@ impl TokenService {
         Some(format!("This gateway cannot transfer bodies over RDMA, {reason}: send the body over HTTP."))
     }
 
-    /// The device, opened now if it is not yet.
+    /// Returns the device, opening it if necessary.
     async fn open_device(&self) -> Result<Arc<OpenDevice>, TransferError> {
         if let Some(reason) = self.unavailable_reason() {
             return Err(TransferError::NotSupported(reason));
         }
         let mut device = self.device.lock().await;
-        // A card that recovers takes its device away, and brings another.
+        // When a NIC recovers from a fault, its device is removed and a new one appears.
         if let Device::OpenDevice(open, checked_at) = &mut *device
             && checked_at.elapsed() >= DEVICE_CHECK_INTERVAL
         {
@@ -239,7 +228,7 @@ impl TokenService {
             address: self.config.address,
             tunables: self.config.tunables.clone(),
         };
-        // Registering memory takes its time.
+        // Registering memory is slow.
         let opening = tokio::task::spawn_blocking(|| ForeignDomain::open(config));
         let opened = opening.await.map_err(|error| error.to_string());
         match opened.and_then(|opened| opened.map_err(|error| error.to_string())) {
@@ -261,7 +250,7 @@ impl TokenService {
         }
     }
 
-    /// Connects a client's queue pair, for many transfers of this user.
+    /// Connects to a client's queue pair, for any number of this user's transfers.
     pub async fn connect(&self, owner: &str, request: &Connect) -> Result<Connected, TransferError> {
         let open = self.open_device().await?;
         let (user_connection, permit) = (open.join(owner)?, self.sessions.acquire_permit()?);
@@ -273,7 +262,7 @@ impl TokenService {
         Ok(Connected { session, queue_pair: pair_token(&local), psn: Psn::new(local.psn) })
     }
 
-    /// Ends a connection of this user, if there is one.
+    /// Closes a connection, if it exists and belongs to this user.
     pub fn disconnect(&self, owner: &str, session: SessionId) {
         self.sessions.disconnect(owner, session);
     }
@@ -303,7 +292,7 @@ impl TokenService {
         let (user_connection, permit) = (open.join(owner)?, self.sessions.acquire_permit()?);
         let target = DynamicTarget { number, key: self.config.dc_key, gid, lid };
         let pair = open.domain.reach(&target).await.map_err(|error| match error {
-            // The client may be in a network that this device is not in.
+            // The client may be on a network that this device cannot reach.
             ForeignError::NotSupported(_) | ForeignError::Peer(_) => TransferError::NotSupported(format!(
                 "This gateway's RDMA device cannot reach the descriptor's DC target: {error}. Connect with POST /.s3rdma-rc/connect, or send the body over HTTP."
             )),
@@ -313,7 +302,7 @@ impl TokenService {
         Ok(ConnectionGuard::single_use(Connection::new(owner, pair, allocator, user_connection, permit)))
     }
 
-    /// The bytes in a client's memory, to be stored. Nothing is read before the first is asked for.
+    /// Returns a source that reads a body from the client's memory. Nothing is read until it is first polled.
     pub async fn pull(
         &self,
         owner: &str,
@@ -324,7 +313,7 @@ impl TokenService {
         Ok(TokenSource::pull(pull, memory.bytes, checks))
     }
 
-    /// Writes `bytes` of an object into a client's memory. Where that is not supported, nothing has been taken from `sink`.
+    /// Writes `bytes` of an object into the client's memory. If that is not supported, nothing is consumed from `sink`.
     pub async fn deliver(
         &self,
         owner: &str,
@@ -352,7 +341,7 @@ impl OpenDevice {
     }
 }
 
-/// A client's queue pair as this end has to know it.
+/// Converts a client's token to the address of its queue pair.
 fn peer(token: &QueuePairToken, number: u32, psn: Psn) -> Result<PairAddress, TransferError> {
     if !(1..1 << 24).contains(&number) {
         return Err(TransferError::Invalid(
@@ -362,7 +351,7 @@ fn peer(token: &QueuePairToken, number: u32, psn: Psn) -> Result<PairAddress, Tr
     Ok(PairAddress { number, gid: token.gid, psn: psn.get(), port: token.port, lid: token.lid })
 }
 
-/// This end as a client has to know it.
+/// Builds the token that describes the local queue pair to a client.
 fn pair_token(local: &PairAddress) -> QueuePairToken {
     QueuePairToken::new(local.number, local.gid, local.port, local.lid)
 }

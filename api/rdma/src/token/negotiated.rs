@@ -1,4 +1,4 @@
-//! What a client and this gateway have agreed on: one transfer, to be run once.
+//! A transfer that was negotiated with a client, and runs once.
 
 use super::super::memory::{ClientAllocator, Permit};
 use super::super::users::UserConnection;
@@ -7,17 +7,17 @@ use tenfour_rdma::{Buffer, Exposed, ForeignPair, RemoteAddress};
 use tenfour_types::rdma_token::control::Prepare;
 use tokio::sync::OwnedSemaphorePermit;
 
-/// A transfer that was prepared and has not run.
+/// A transfer that was prepared but has not run yet.
 pub(super) struct PendingTransfer {
     pub(super) owner: String,
     pub(super) negotiated: NegotiatedTransfer,
     pub(super) expires_at: Instant,
 }
 
-/// A transfer that runs.
+/// The resources of a negotiated transfer.
 pub struct NegotiatedTransfer {
     pub(super) prepare: Prepare,
-    /// Before the queue pair that it is open to.
+    /// Declared before `pair`, so that it is dropped before the queue pair that it is exposed to.
     pub(super) staging: Option<(Exposed<Buffer>, Permit)>,
     pub(super) pair: ForeignPair,
     pub(super) allocator: ClientAllocator,
@@ -26,7 +26,7 @@ pub struct NegotiatedTransfer {
     pub(super) permits: SessionPermits,
 }
 
-/// What it is counted by.
+/// Counts a transfer against the per-user and global limits.
 pub(super) struct SessionPermits {
     pub(super) _user_connection: UserConnection,
     pub(super) _permit: OwnedSemaphorePermit,

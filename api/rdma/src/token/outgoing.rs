@@ -1,8 +1,8 @@
-//! The bytes of a GET on their way into a client's memory: copied once into registered memory, and written in order.
+//! Writes a GET's data into a client's memory: copied once into registered memory, and written in order.
 //!
-//! Nothing is told of success before the device has said that the last byte is placed.
+//! Success is reported only after the device has completed the last WRITE.
 //!
-//! Invariant: when it is over, whatever became of it, no WRITE lands any more: the client may use its memory for something else.
+//! Invariant: once the transfer has ended, however it ended, no more WRITEs arrive, so the client may reuse its memory.
 
 use super::super::memory::{ClientAllocator, Permit};
 use super::TransferError;
@@ -13,13 +13,13 @@ use tenfour_rdma::{Buffer, ForeignCompletion, ForeignPair, OperationError, Remot
 use tenfour_types::native::{CHUNK_BYTES, CHUNKS_OPEN_MAX};
 use thiserror::Error;
 
-/// Why an object is not in a client's memory, as a whole.
+/// Why an object was not completely delivered to a client's memory.
 #[derive(Debug, Error)]
 pub enum DeliverError {
-    /// It could not be read.
+    /// Reading the object failed.
     #[error(transparent)]
     Read(#[from] ReadError),
-    /// It could not be written there.
+    /// The RDMA transfer failed.
     #[error(transparent)]
     Token(#[from] TransferError),
 }
@@ -33,7 +33,7 @@ impl From<DeliverError> for Rejection {
     }
 }
 
-/// Writes all that `sink` yields, which is so many bytes; with the last of them goes `immediate`, if there is one.
+/// Writes the output of `sink`, which must be exactly `bytes` long. The last WRITE carries `immediate`, if given.
 pub(super) async fn deliver(
     sink: &mut dyn Sink,
     bytes: u64,
@@ -58,10 +58,10 @@ struct Writer<'a> {
     to: RemoteAddress,
     allocator: &'a ClientAllocator,
     bytes: u64,
-    /// Bytes that are in chunks, the current one included.
+    /// Bytes copied into chunks, including the current one.
     copied: u64,
     chunk: Option<Chunk>,
-    /// Oldest first.
+    /// Posted WRITEs, oldest first.
     posted: VecDeque<(ForeignCompletion<()>, Permit)>,
     immediate: Option<u32>,
 }
@@ -113,7 +113,7 @@ impl Writer<'_> {
         Ok(())
     }
 
-    /// Memory for the next bytes. Waits for other clients only when none of its own is on its way back.
+    /// Leases the next chunk. Waits for other clients' memory only if none of this transfer's own WRITEs is in flight.
     async fn next_chunk(&mut self) -> Result<Chunk, TransferError> {
         let bytes = usize::try_from(self.bytes - self.copied).unwrap_or(usize::MAX).min(CHUNK_BYTES);
         let offset = self.copied;
@@ -141,7 +141,7 @@ impl Writer<'_> {
         Ok(())
     }
 
-    /// Waits for the oldest WRITE; false when there is none.
+    /// Waits for the oldest WRITE; returns false if there is none.
     async fn wait_oldest(&mut self) -> Result<bool, TransferError> {
         let Some((posted, _)) = self.posted.front_mut() else { return Ok(false) };
         let result = posted.done().await;
@@ -151,7 +151,7 @@ impl Writer<'_> {
 }
 
 impl Drop for Writer<'_> {
-    /// The request was given up. A WRITE that was still being posted has ended the queue pair by itself.
+    /// If the request was cancelled, closes the queue pair to stop the outstanding WRITEs. A WRITE that was cancelled while being posted has already closed it.
     fn drop(&mut self) {
         if !self.posted.is_empty() {
             self.pair.close();

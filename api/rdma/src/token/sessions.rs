@@ -1,6 +1,6 @@
-//! Which connections and transfers there are, whose they are, and when they end.
+//! The table of connections and prepared transfers, with their owners and expiry.
 //!
-//! Invariant: a session is found by nobody but its user, and ends with its queue pair. One that moves bytes is not ended for being idle.
+//! Invariants: only its owner can look up a session, and a session ends with its queue pair. A session with a transfer in progress never expires as idle.
 
 use super::super::memory::ClientAllocator;
 use super::super::users::UserConnection;
@@ -14,7 +14,7 @@ use tenfour_rdma::ForeignPair;
 use tenfour_types::rdma_token::SessionId;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// How often sessions are looked at, while there are some.
+/// Interval between sweeps for expired sessions, while any sessions exist.
 const SWEEP_INTERVAL: Duration = Duration::from_millis(500);
 
 /// All sessions of a gateway.
@@ -32,10 +32,10 @@ struct Table {
     has_sweeper: bool,
 }
 
-/// A client's queue pair that is connected to one of ours.
+/// A queue pair connected to a client's.
 pub(super) struct Connection {
     owner: String,
-    /// Before what it is counted by.
+    /// Declared before the permits, so that it is dropped first.
     pair: ForeignPair,
     allocator: ClientAllocator,
     usage: Mutex<Usage>,
@@ -71,7 +71,7 @@ impl Connection {
 /// A connection in use by a request.
 pub(super) struct ConnectionGuard {
     connection: Arc<Connection>,
-    /// Where it stands in the table, if it is kept for others.
+    /// The connection's id and table, unless it is single-use.
     registration: Option<(SessionId, Weak<Sessions>)>,
 }
 
@@ -114,7 +114,7 @@ impl Sessions {
         Arc::new_cyclic(|this| Self { table: Mutex::default(), permits, idle_timeout, this: this.clone() })
     }
 
-    /// A place among all sessions.
+    /// Reserves capacity for one session.
     pub(super) fn acquire_permit(&self) -> Result<OwnedSemaphorePermit, TransferError> {
         let permit = self.permits.clone().try_acquire_owned();
         permit.map_err(|_| TransferError::Exhausted("too many connections"))
@@ -141,7 +141,7 @@ impl Sessions {
         id
     }
 
-    /// A connection of this user.
+    /// Borrows a connection, if it belongs to this user.
     pub(super) fn borrow_connection(&self, owner: &str, id: SessionId) -> Option<ConnectionGuard> {
         let table = self.table.lock();
         let connection = table.connections.get(&id).filter(|connection| connection.owner == owner)?.clone();
@@ -156,12 +156,12 @@ impl Sessions {
             if is_owner { table.connections.remove(&id) } else { None }
         };
         if let Some(ended) = ended {
-            // A request that still uses it fails.
+            // This fails any request that is still using the connection.
             ended.pair.close();
         }
     }
 
-    /// Takes a transfer of this user: whoever has it runs it or ends it.
+    /// Removes and returns a transfer of this user. The caller runs it or drops it.
     pub(super) fn take_transfer(&self, owner: &str, id: SessionId) -> Option<PendingTransfer> {
         let mut table = self.table.lock();
         let is_owner = table.transfers.get(&id).is_some_and(|transfer| transfer.owner() == owner);
@@ -174,7 +174,7 @@ impl Sessions {
         }
     }
 
-    /// Takes out what is over; whether any session is left.
+    /// Removes expired and broken sessions. Returns whether any sessions remain.
     fn sweep(&self) -> bool {
         let now = Instant::now();
         let (mut connections, mut transfers) = (Vec::new(), Vec::new());

@@ -1,9 +1,8 @@
-//! Transfers that are agreed on one at a time (`hipobj-rc-v2`): prepared, run once, or given up.
+//! Individually negotiated transfers (`hipobj-rc-v2`): each is prepared, then run once or cancelled.
 //!
-//! A PUT's memory is opened to the client's queue pair when the transfer is prepared, and closed when the client says, by the immediate data of
-//! its WRITE, that all is there: a WRITE of exactly the object's length into memory of exactly that length has covered every byte of it.
+//! A PUT's buffer is exposed to the client's queue pair when the transfer is prepared, and revoked when the immediate data of the client's WRITE signals completion. A WRITE of exactly the object's length, into a buffer of exactly that length, has covered every byte.
 //!
-//! Invariant: a transfer runs once, for the user who prepared it.
+//! Invariant: a transfer runs only once, and only for the user who prepared it.
 
 use super::super::memory::user_share_bytes;
 use super::incoming::{ExpectedChecksums, TokenSource};
@@ -17,12 +16,11 @@ use tenfour_types::rdma_token::control::{Connected, Op, Prepare, Ready};
 use tenfour_types::rdma_token::{Psn, QueuePairToken, SessionId};
 use tokio::time::{sleep, timeout};
 
-/// A queue pair that has received outlives its transfer by so long, so that the client hears that its WRITE arrived even if the first
-/// word of it was lost.
+/// A queue pair is kept this long after its transfer, so that it can acknowledge the client's WRITE again if the first acknowledgement was lost.
 const LINGER: Duration = Duration::from_secs(2);
 
 impl TokenService {
-    /// Prepares a transfer of this user, who may do it.
+    /// Prepares a transfer for a user who has already been authorised.
     pub async fn prepare(&self, owner: &str, prepare: Prepare) -> Result<Connected, TransferError> {
         let open = self.open_device().await?;
         let max_bytes = user_share_bytes(open.domain.pool()) as u64;
@@ -64,7 +62,7 @@ impl TokenService {
         Ok(Connected { session, queue_pair: token, psn: Psn::new(local.psn) })
     }
 
-    /// The client's end stands: connects ours. The transfer is gone from the table, whatever becomes of it.
+    /// Connects the local queue pair once the client's is ready. Removes the transfer from the table, whatever the result.
     pub async fn ready(&self, owner: &str, ready: &Ready) -> Result<NegotiatedTransfer, TransferError> {
         let transfer =
             self.sessions.take_transfer(owner, ready.session).ok_or(TransferError::NoSuchTransfer)?;
@@ -79,19 +77,19 @@ impl TokenService {
         Ok(negotiated)
     }
 
-    /// Gives a transfer of this user up, if there is one.
+    /// Cancels a transfer, if it exists and belongs to this user.
     pub fn cancel(&self, owner: &str, session: SessionId) {
         drop(self.sessions.take_transfer(owner, session));
     }
 }
 
 impl NegotiatedTransfer {
-    /// What was agreed on.
+    /// Returns the negotiated parameters.
     pub fn prepare(&self) -> &Prepare {
         &self.prepare
     }
 
-    /// Waits until the client has written, and closes the memory. The bytes are ours from then on.
+    /// Waits for the client's WRITE, then revokes its access, so that the data can no longer change.
     pub async fn receive(&mut self, checks: ExpectedChecksums) -> Result<TokenSource, TransferError> {
         let arrived = timeout(self.write_timeout, self.pair.arrival()).await;
         let arrived = arrived
@@ -111,13 +109,13 @@ impl NegotiatedTransfer {
         Ok(TokenSource::staged(buffer, permit, self.prepare.bytes, checks))
     }
 
-    /// Writes `bytes` of an object into the client's memory, the last of them with the cookie.
+    /// Writes `bytes` of an object into the client's memory. The last WRITE carries the cookie.
     pub async fn deliver(&self, sink: &mut dyn Sink, bytes: u64) -> Result<(), DeliverError> {
         let cookie = Some(self.prepare.cookie);
         outgoing::deliver(sink, bytes, (&self.pair, self.from), &self.allocator, cookie).await
     }
 
-    /// Ends a transfer that went well.
+    /// Ends a successful transfer.
     pub fn finish(self) {
         let Self { pair, permits, .. } = self;
         tokio::spawn(async move {

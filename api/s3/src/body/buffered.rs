@@ -1,11 +1,8 @@
-//! The bodies of requests that are not an object's bytes (XML, JSON): bounded, paced, and held against what the request
-//! says of them, before the library reads them.
+//! Buffers request bodies other than object data (XML, JSON). Size limits, pacing and declared digests are checked before the S3 library reads them.
 //!
-//! The library holds such a body whole, so it gets it in one piece: each piece,
-//! however short, would keep the buffer that it was received in.
+//! The library holds such a body in memory, so it gets a single frame: otherwise each chunk, however short, would pin its receive buffer.
 //!
-//! The library knows one failure of a body, an internal error; so what really was wrong is left in a shared slot, from which
-//! the answer is made. The slot holds the body's memory, too: until the request was answered.
+//! The library reports every body failure as an internal error, so the real error is stored in a shared `BodyState`, from which the response is built. That state also holds the body's memory reservation until the response has been produced.
 
 use super::expected::{ExpectedDigests, trailer_checksum, trailing_transient};
 use super::memory::MemoryBudget;
@@ -28,18 +25,17 @@ use thiserror::Error;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, timeout_at};
 
-/// Longest time from the first to the last byte of a body, however fast its bytes come between.
+/// Maximum time from the first to the last byte of a body, regardless of its transfer rate.
 const BODY_TIMEOUT: Duration = Duration::from_secs(60);
-/// So many bytes of a body come before it takes memory that is shared: each connection may hold as much beside.
+/// Bytes of a body that are received before it reserves shared memory. Each connection may hold this much outside the budget.
 const UNBUDGETED_BYTES: usize = 64 << 10;
 
-/// What was wrong with a body.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum BodyError {
-    /// It is not what it should be.
+    /// The body is invalid, incomplete or timed out.
     #[error(transparent)]
     Source(#[from] SourceError),
-    /// No memory for it became free in time.
+    /// Timed out waiting for memory.
     #[error("too many request bodies are buffered in memory")]
     NoMemory,
 }
@@ -53,7 +49,7 @@ impl From<BodyError> for Rejection {
     }
 }
 
-/// What the library cannot tell of a body, and the memory that it takes.
+/// A body's error, which the library cannot report, and its memory reservation.
 #[derive(Default)]
 pub struct BodyState {
     error: OnceLock<BodyError>,
@@ -61,7 +57,6 @@ pub struct BodyState {
 }
 
 impl BodyState {
-    /// What was wrong with it.
     pub fn error(&self) -> Option<&BodyError> {
         self.error.get()
     }
@@ -73,24 +68,21 @@ impl BodyState {
     }
 }
 
-/// How much memory a body may take, and of what.
+/// Limits for a buffered body.
 #[derive(Clone)]
 pub struct Limits {
-    /// Longest body, bytes.
     pub max_bytes: u64,
-    /// Most `<` in it.
+    /// Maximum number of `<` characters, which bounds the number of XML elements.
     pub tags_max: usize,
-    /// Where its memory comes from.
+    /// The shared budget from which memory is reserved.
     pub budget: MemoryBudget,
 }
 
-/// Whether a body is aws-chunked.
 pub fn is_aws_chunked(headers: &HeaderMap) -> bool {
     headers.get("x-amz-content-sha256").is_some_and(|value| value.as_bytes().starts_with(b"STREAMING-"))
 }
 
-/// A body as the library may read it: received when its first byte is asked for. `is_aws_chunked` says that the bytes are aws-chunked: they are not
-/// what digests are of.
+/// Wraps a body for the library. It is received in full when first polled. With `is_aws_chunked`, digests are not verified here, since they do not cover the framing.
 pub fn verified_body<B>(
     body: B,
     limits: Limits,
@@ -164,7 +156,7 @@ where
     Ok(bytes.into())
 }
 
-/// Holds a body, without its framing, against what is said of it in headers and behind it.
+/// Verifies a decoded body against the digests in its headers and trailers.
 pub fn verify(
     bytes: &[u8],
     expected: &ExpectedDigests,

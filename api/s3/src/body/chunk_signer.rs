@@ -1,27 +1,26 @@
-//! The signatures of signed chunks, each over the one before it, and of their trailers.
+//! Verifies the chained signatures of signed chunks and their trailers.
 //!
-//! Knows nothing of framing. A chunk's data is hashed as it passes; whether it was what was signed is known at its end.
+//! Framing is handled elsewhere. A chunk's data is hashed as it streams, and its signature is checked at the end of the chunk.
 
 use aws_lc_rs::digest::{Context, SHA256};
 use tenfour_types::sigv4::{SigningKey, chunk_string_to_sign, trailer_string_to_sign};
 use thiserror::Error;
 
-/// A chunk or the trailers are not what was signed.
+/// The signature of a chunk or of the trailers does not match.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 #[error("the signature of a chunk or of the trailers does not match")]
 pub struct WrongSignature;
 
-/// What the chain of signatures begins with.
+/// The start of the signature chain.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Seed {
     /// `date/region/service/aws4_request`.
     pub scope: String,
-    /// The signature of the request's headers, which was verified.
+    /// The verified signature of the request's headers.
     pub signature: String,
 }
 
-/// Verifies the chain of signatures of signed chunks, each over the one before it: `AWS4-HMAC-SHA256-PAYLOAD` of
-/// <https://docs.aws.amazon.com/AmazonS3/latest/API/sigv4-streaming.html>.
+/// Verifies chunk signatures, each of which covers the previous one: `AWS4-HMAC-SHA256-PAYLOAD` in <https://docs.aws.amazon.com/AmazonS3/latest/API/sigv4-streaming.html>.
 pub struct ChunkSigner {
     key: SigningKey,
     amz_date: String,
@@ -32,7 +31,7 @@ pub struct ChunkSigner {
 }
 
 impl ChunkSigner {
-    /// `scope` is `date/region/service/aws4_request`; `seed` the signature of the request's headers, which was verified.
+    /// `scope` is `date/region/service/aws4_request`; `seed` is the verified signature of the request's headers.
     pub fn new(secret_key: &str, amz_date: &str, scope: &str, seed: &str) -> Self {
         Self {
             key: SigningKey::for_scope(secret_key, scope),
@@ -44,17 +43,17 @@ impl ChunkSigner {
         }
     }
 
-    /// A chunk with this signature begins.
+    /// Starts a chunk with the given signature.
     pub fn begin_chunk(&mut self, signature: &str) {
         signature.clone_into(&mut self.expected);
     }
 
-    /// The next bytes of its data.
+    /// Hashes more of the chunk's data.
     pub fn update(&mut self, bytes: &[u8]) {
         self.sha256.update(bytes);
     }
 
-    /// It ends: was it what was signed?
+    /// Ends the chunk, and verifies its signature.
     pub fn end_chunk(&mut self) -> Result<(), WrongSignature> {
         let sha256 = std::mem::replace(&mut self.sha256, Context::new(&SHA256)).finish();
         let text = chunk_string_to_sign(&self.amz_date, &self.scope, &self.previous, sha256.as_ref());
@@ -62,7 +61,7 @@ impl ChunkSigner {
         Ok(())
     }
 
-    /// Are these trailers, sorted by name, what was signed?
+    /// Verifies the signature of `trailers`, which must be sorted by name.
     pub fn verify_trailers(
         &self,
         trailers: &[(String, String)],

@@ -1,28 +1,23 @@
-//! The `aws-chunked` framing of request bodies, signed and unsigned, with trailers.
+//! Decodes the `aws-chunked` framing of request bodies, signed or unsigned, with trailers.
 //!
-//! A decoder over whatever frames the socket yields: it never copies data and never waits for a whole chunk, so that no
-//! chunk size can make it hold memory. A signed chunk's data is handed on before its signature can be known: the signature
-//! is verified at the chunk's end, and the caller makes nothing visible before [`Step::End`].
+//! The decoder works on whatever frames the socket yields. It never copies data or waits for a whole chunk, so its memory use is independent of chunk size. A signed chunk's data is passed on before its signature is verified at the end of the chunk, so the caller must not make anything visible before [`Step::End`].
 
 use super::chunk_signer::{ChunkSigner, WrongSignature};
 use bytes::{Buf as _, Bytes};
 use thiserror::Error;
 
-/// Longest line that introduces a chunk, bytes.
+/// Maximum length of a chunk header line.
 const CHUNK_LINE_BYTES_MAX: usize = 256;
-/// Most bytes of trailers.
+/// Maximum total size of the trailers.
 const TRAILER_BYTES_MAX: usize = 8 << 10;
 
-/// A body whose framing is wrong.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum FramingError {
-    /// Not aws-chunked.
     #[error("invalid aws-chunked body: {0}")]
     Malformed(&'static str),
-    /// A chunk or the trailers are not what was signed.
     #[error("the signature of a chunk or of the trailers does not match")]
     Signature,
-    /// It ended in the middle.
+    /// The body ended before its last chunk.
     #[error("the body is truncated")]
     Truncated,
 }
@@ -33,30 +28,30 @@ impl From<WrongSignature> for FramingError {
     }
 }
 
-/// What to do next.
+/// What the caller must do next.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Step {
-    /// Give it another frame, or say that there is none.
+    /// Supply another frame, or call `finish` if there is none.
     NeedInput,
-    /// So many bytes at the front of the frame are data: take them, and report them by [`Decoder::consume`].
+    /// This many bytes at the front of the frame are data. Take them, and pass them to [`Decoder::consume`].
     Data(usize),
-    /// All was well.
+    /// The body is complete and valid.
     End,
 }
 
 enum State {
-    /// The line before a chunk's data.
+    /// Reading a chunk header line.
     Line(Vec<u8>),
-    /// Data, so many bytes yet.
+    /// Reading chunk data, with this many bytes left.
     Data(u64),
-    /// The CRLF after it, so many bytes of it yet.
+    /// Reading the CRLF after the data, with this many bytes left.
     AfterData(u8),
     /// Everything after the last, empty chunk.
     Trailers(Vec<u8>),
     End,
 }
 
-/// Takes the framing off.
+/// A streaming `aws-chunked` decoder.
 pub struct Decoder {
     state: State,
     signer: Option<ChunkSigner>,
@@ -65,12 +60,12 @@ pub struct Decoder {
 }
 
 impl Decoder {
-    /// Unsigned chunks, when `signer` is `None`. `expects_trailers` tells whether signed trailers must follow.
+    /// Chunks are unsigned if `signer` is `None`. With `expects_trailers`, signed trailers must follow.
     pub fn new(signer: Option<ChunkSigner>, expects_trailers: bool) -> Self {
         Self { state: State::Line(Vec::new()), signer, trailers: Vec::new(), expects_trailers }
     }
 
-    /// Looks at the rest of a frame and takes framing off its front.
+    /// Strips framing from the front of `frame`, and returns the next step.
     pub fn step(&mut self, frame: &mut Bytes) -> Result<Step, FramingError> {
         loop {
             match &mut self.state {
@@ -109,7 +104,7 @@ impl Decoder {
         }
     }
 
-    /// So many bytes of data were taken off the front of a frame: `bytes`.
+    /// Records `bytes` as data that the caller took from the front of a frame.
     pub fn consume(&mut self, bytes: &[u8]) -> Result<(), FramingError> {
         let State::Data(left) = &mut self.state else {
             return Err(FramingError::Malformed("unexpected chunk data"));
@@ -125,7 +120,7 @@ impl Decoder {
         Ok(())
     }
 
-    /// There are no more frames.
+    /// Signals the end of input, and verifies the trailers.
     pub fn finish(&mut self) -> Result<(), FramingError> {
         match std::mem::replace(&mut self.state, State::End) {
             State::Trailers(bytes) => self.end_trailers(&bytes),
@@ -134,7 +129,7 @@ impl Decoder {
         }
     }
 
-    /// The trailers, lower-case names, once it has ended.
+    /// Returns the trailers, with lower-case names. Valid after `finish`.
     pub fn trailers(&self) -> &[(String, String)] {
         &self.trailers
     }
@@ -190,7 +185,7 @@ impl Decoder {
     }
 }
 
-/// Moves bytes of `frame` to `line` up to a CRLF, which is taken and dropped. Whether the line is whole.
+/// Moves bytes from `frame` to `line` up to a CRLF, which is dropped. Returns whether the line is complete.
 fn take_line(frame: &mut Bytes, line: &mut Vec<u8>) -> Result<bool, FramingError> {
     let end = frame.iter().position(|&byte| byte == b'\n');
     let taken = frame.split_to(end.map_or(frame.len(), |at| at + 1));
@@ -214,7 +209,7 @@ mod tests {
     use proptest::prelude::*;
     use tenfour_types::sigv4::sha256_hex;
 
-    /// Feeds `body`, cut at `cuts`, and gives the data and the trailers.
+    /// Decodes `body`, split into frames at `cuts`, and returns the data and trailers.
     #[allow(clippy::type_complexity, reason = "the body and its trailers, named nowhere else")]
     fn decode(
         mut decoder: Decoder,

@@ -1,4 +1,4 @@
-//! What a request says of its body: Content-MD5 and `x-amz-checksum-*`, in headers or announced as a trailer.
+//! Parses the digests that a request declares for its body: Content-MD5 and `x-amz-checksum-*`, in headers or announced as a trailer.
 
 use crate::errors::{self, Rejection};
 use crate::query::Query;
@@ -12,27 +12,27 @@ use tenfour_ops::transfer::SourceError;
 use tenfour_ops::transient::{TransientChecksum, TransientKind};
 use tenfour_types::{Checksum, ChecksumKind};
 
-/// What the headers begin with that give a checksum.
+/// Prefix of checksum headers.
 const PREFIX: &str = "x-amz-checksum-";
-/// What follows it in headers that give none.
+/// Suffixes of headers that have the prefix but carry no checksum.
 const SETTINGS: [&str; 3] = ["algorithm", "mode", "type"];
 
-/// What must be found of the body's bytes.
+/// The digests that a body must match.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ExpectedDigests {
     /// `Content-MD5`.
     pub md5: Option<[u8; 16]>,
     /// The value of an `x-amz-checksum-*` header.
     pub checksum: Option<Checksum>,
-    /// The kind that a trailer will give.
+    /// The algorithm of the checksum announced as a trailer.
     pub trailer: Option<ChecksumKind>,
-    /// The kind that was named without a value (`x-amz-sdk-checksum-algorithm`): computed and kept.
+    /// The algorithm in `x-amz-sdk-checksum-algorithm`. Its checksum is computed and stored even if no value is given.
     pub algorithm: Option<ChecksumKind>,
-    /// A checksum, in a header or a trailer, of a kind that objects do not keep.
+    /// A checksum in a header or trailer that is verified, but not stored with the object.
     pub transient: Option<TransientChecksum>,
 }
 
-/// A kind of checksum that headers may name.
+/// A checksum algorithm, either stored with objects or only verified.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Kind {
     Stored(ChecksumKind),
@@ -54,7 +54,6 @@ impl Kind {
 }
 
 impl ExpectedDigests {
-    /// What the headers of a request say.
     pub fn from_headers(headers: &HeaderMap) -> Result<Self, Rejection> {
         let (given, trailer, named) =
             (checksum_header(headers)?, trailer(headers)?, named_algorithm(headers)?);
@@ -95,28 +94,28 @@ impl ExpectedDigests {
         Ok(expected)
     }
 
-    /// The same of a request whose body is not an object's bytes.
+    /// Parses the digests of a request whose body is a document and not object data.
     pub fn for_document(headers: &HeaderMap, query: Option<&str>) -> Result<Self, Rejection> {
         if !Query::parse(query).is_some_and(|query| query.has("uploadId")) {
             return Self::from_headers(headers);
         }
-        // CompleteMultipartUpload: the checksum in its headers is the object's, not this body's.
+        // In CompleteMultipartUpload, the checksum header covers the object and not this body.
         reject_transient(headers)?;
         Ok(Self { md5: md5(headers)?, ..Self::default() })
     }
 
-    /// The kind of checksum that the client chose, of those that objects keep.
+    /// Returns the algorithm that the client chose, if it is one that is stored with objects.
     pub fn kind(&self) -> Option<ChecksumKind> {
         self.checksum.as_ref().map(|checksum| checksum.kind).or(self.trailer).or(self.algorithm)
     }
 
-    /// Whether a checksum is to come behind the body.
+    /// Whether a checksum is expected in a trailer.
     pub fn awaits_trailer(&self) -> bool {
         self.trailer.is_some() || self.transient.as_ref().is_some_and(|checksum| checksum.value.is_none())
     }
 }
 
-/// Refuses a checksum that could be verified only while the object's bytes pass, of a request that does not bring them.
+/// Rejects checksums that can be verified only while object data streams through, for a request that carries no such data.
 pub fn reject_transient(headers: &HeaderMap) -> Result<(), Rejection> {
     match values(headers).find(|(name, _)| checksum::kind(name).is_none()) {
         Some((name, _)) => Err(invalid(format!(
@@ -145,7 +144,7 @@ fn md5(headers: &HeaderMap) -> Result<Option<[u8; 16]>, Rejection> {
     })
 }
 
-/// The headers that give a checksum, without their prefix.
+/// Returns the headers that carry a checksum, with the prefix removed.
 fn values(headers: &HeaderMap) -> impl Iterator<Item = (&str, &HeaderValue)> {
     let kinds = headers.iter().filter_map(|(name, value)| Some((name.as_str().strip_prefix(PREFIX)?, value)));
     kinds.filter(|(kind, value)| !SETTINGS.contains(kind) && !value.is_empty())
@@ -173,12 +172,12 @@ fn decode(text: &[u8], bytes: usize) -> Option<Vec<u8>> {
     STANDARD.decode(text).ok().filter(|value| value.len() == bytes)
 }
 
-/// A value in base64.
+/// Parses a base64 checksum.
 pub fn parse(kind: ChecksumKind, text: &[u8]) -> Option<Checksum> {
     Some(Checksum { kind, value: decode(text, kind.bytes())?, parts: None })
 }
 
-/// As answers carry it: base64, and the number of parts of a composite one.
+/// Formats a checksum for a response: base64, followed by the part count if it is composite.
 pub fn to_header_value(checksum: &Checksum) -> String {
     let value = STANDARD.encode(&checksum.value);
     checksum.parts.map_or(value.clone(), |parts| format!("{value}-{parts}"))
@@ -203,13 +202,13 @@ fn named_algorithm(headers: &HeaderMap) -> Result<Option<Kind>, Rejection> {
     }
 }
 
-/// The checksum that a trailer gives.
+/// Parses the checksum from its trailer.
 pub fn trailer_checksum(kind: ChecksumKind, trailers: &[(String, String)]) -> Result<Checksum, SourceError> {
     let value = trailing(header(kind), name(kind), kind.bytes(), trailers)?;
     Ok(Checksum { kind, value, parts: None })
 }
 
-/// The value that a trailer gives of a kind that objects do not keep.
+/// Parses the trailer of a checksum that is not stored with objects.
 pub fn trailing_transient(
     kind: TransientKind,
     trailers: &[(String, String)],

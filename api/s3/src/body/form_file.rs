@@ -11,7 +11,7 @@ const SUFFIX_BYTES: usize = 2;
 
 /// Separates a file from the rest of the body.
 pub struct FileScanner {
-    /// A line break, two hyphens and the boundary.
+    /// CRLF, two hyphens and the boundary.
     delimiter: Vec<u8>,
     /// Bytes that may be the start of the delimiter.
     held: Vec<u8>,

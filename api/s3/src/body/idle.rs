@@ -1,4 +1,4 @@
-//! Clients that are silent, and which of them have to make way when others wait for a connection: those that have been silent for longest.
+//! Tracks idle clients, so that the longest idle can be evicted when others wait for a connection.
 
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -7,10 +7,10 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 
-/// Since when a client counts as silent, perhaps a time to come, and a number of its own.
+/// The time from which a client counts as idle, which may be in the future, and a unique sequence number.
 pub type IdleKey = (Instant, u64);
 
-/// Connections by how long their clients have been silent.
+/// Connections ordered by how long they have been idle.
 #[derive(Default)]
 pub struct IdleConnections {
     next: u64,
@@ -18,7 +18,7 @@ pub struct IdleConnections {
 }
 
 impl IdleConnections {
-    /// One more; it is told when it has to end.
+    /// Adds a connection, which is notified when it is evicted.
     pub fn insert(&mut self, since: Instant, connection: Arc<Notify>) -> IdleKey {
         self.next += 1;
         let since = (since, self.next);
@@ -26,37 +26,36 @@ impl IdleConnections {
         since
     }
 
-    /// Its client is silent no more.
+    /// Removes a connection that is no longer idle.
     pub fn remove(&mut self, since: IdleKey) {
         self.connections.remove(&since);
     }
 
-    /// The one that has been silent for longest.
+    /// Removes and returns the longest idle connection, if any counts as idle yet.
     pub fn pop_longest_idle(&mut self) -> Option<Arc<Notify>> {
         let longest = self.connections.first_entry()?;
         (longest.key().0 <= Instant::now()).then(|| longest.remove())
     }
 
-    /// Whether there is none.
     #[cfg(test)]
     pub fn is_empty(&self) -> bool {
         self.connections.is_empty()
     }
 }
 
-/// Clients that are silent in the middle of a request's body.
+/// Clients that have stalled in the middle of a request body.
 pub struct IdleSenders {
     grace: Duration,
     senders: Mutex<IdleConnections>,
 }
 
 impl IdleSenders {
-    /// Each may be silent for so long, whoever waits.
+    /// A client is never evicted before it has been idle for `grace`.
     pub fn new(grace: Duration) -> Self {
         Self { grace, senders: Mutex::default() }
     }
 
-    /// Resolves when another client needs the connection and this one has been silent for long, counted from now.
+    /// Resolves when the grace period, counted from now, has passed and another client needs the connection.
     pub async fn wait_for_eviction(&self) {
         sleep(self.grace).await;
         let eviction = Arc::<Notify>::default();
@@ -65,13 +64,13 @@ impl IdleSenders {
         eviction.notified().await;
     }
 
-    /// The one that has been silent for longest.
+    /// Removes and returns the longest idle sender.
     pub fn pop_longest_idle(&self) -> Option<Arc<Notify>> {
         self.senders.lock().pop_longest_idle()
     }
 }
 
-/// Counts as silent until it is dropped.
+/// Counts a sender as idle until dropped.
 struct IdleGuard<'a> {
     senders: &'a IdleSenders,
     since: IdleKey,

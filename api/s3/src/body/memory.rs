@@ -1,5 +1,4 @@
-//! Memory for the bodies that the library holds whole: XML and JSON. Bounded over all requests, taken when the beginning of a body has
-//! come: who sends nothing holds nothing.
+//! A global memory budget for the XML and JSON bodies that the S3 library buffers. Memory is reserved only after a body has started to arrive, so idle clients hold none.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,14 +7,14 @@ use tenfour_types::Scaled;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
-/// What memory is counted in, bytes.
+/// Bytes per semaphore permit.
 const UNIT_BYTES: u64 = 1 << 10;
-/// A body waits so long for memory before it is refused.
+/// How long a body waits for memory before it is rejected.
 const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(5);
-/// And after so long, bodies that come slowly have to make way for it.
+/// After a body has waited this long, slow senders are evicted to free memory.
 const SHORTAGE_AFTER: Duration = Duration::from_millis(500);
 
-/// Memory that bodies share.
+/// Memory shared by all buffered bodies.
 #[derive(Clone)]
 pub struct MemoryBudget {
     free: Arc<Semaphore>,
@@ -24,7 +23,6 @@ pub struct MemoryBudget {
 }
 
 impl MemoryBudget {
-    /// A budget of so many bytes.
     pub fn new(bytes: u64) -> Self {
         Self {
             free: Arc::new(Semaphore::new(usize::try_from(bytes / UNIT_BYTES).unwrap_or(0))),
@@ -33,24 +31,22 @@ impl MemoryBudget {
         }
     }
 
-    /// For tests: a body waits for so long.
     #[cfg(test)]
     pub fn with_timeout(self, acquire_timeout: Duration) -> Self {
         Self { acquire_timeout, ..self }
     }
 
-    /// Felt while somebody has waited for memory for long.
+    /// Signals that a request has waited too long for memory.
     pub fn shortage(&self) -> &Shortage {
         &self.shortage
     }
 
-    /// Bytes that are free.
     #[cfg(test)]
     pub fn free_bytes(&self) -> u64 {
         self.free.available_permits() as u64 * UNIT_BYTES
     }
 
-    /// Memory for a body; `None` when none became free in time.
+    /// Reserves memory for a body, or returns `None` on timeout.
     pub async fn acquire(&self, bytes: u64) -> Option<OwnedSemaphorePermit> {
         let units = u32::try_from(bytes.div_ceil(UNIT_BYTES)).ok()?;
         let free =

@@ -1,8 +1,6 @@
-//! The bytes of a PUT or a part as a [`Source`]: takes the framing off, copies each byte once into the pipeline's buffer,
-//! computes there what checksums are wanted, and at the end holds it against everything that the client said of it.
+//! The body of a PUT or a part as a [`Source`]. Strips the framing, copies each byte once into the pipeline's buffer, computes the required checksums there, and finally verifies everything that the client declared.
 //!
-//! Invariant: `finish` succeeds only when exactly the announced bytes came, every signature, digest and checksum that the
-//! request names was right, and the body ended where it should.
+//! Invariant: `finish` succeeds only if exactly the announced number of bytes arrived, every signature, digest and checksum in the request matched, and the body ended where expected.
 
 use super::chunk_signer::{ChunkSigner, Seed};
 use super::chunked::{Decoder, FramingError, Step};
@@ -21,37 +19,35 @@ use tenfour_ops::transfer::{ComputedDigests, Source, SourceError, Summary};
 use tenfour_ops::transient::TransientCheck;
 use tenfour_types::{Checksum, ChecksumKind};
 
-/// A body of bytes to store.
+/// Describes a body of object data.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Payload {
-    /// Object bytes in it.
+    /// Size of the object data, without framing.
     pub size: u64,
-    /// How they are framed.
     pub framing: Framing,
-    /// Their SHA-256, when the signature covers it.
+    /// SHA-256 of the data, if the signature covers it.
     pub sha256: Option<[u8; 32]>,
 }
 
 /// How bytes are framed in a body.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Framing {
-    /// Not at all.
     Plain,
     /// aws-chunked without signatures; trailers may follow.
     UnsignedChunks,
-    /// aws-chunked, every chunk signed; `trailers` when signed trailers must follow.
+    /// aws-chunked, with every chunk signed.
     SignedChunks {
-        /// Signed trailers must follow.
+        /// Whether signed trailers must follow.
         trailers: bool,
     },
 }
 
-/// A request's body, on its way past the library to whoever stores it.
+/// A request body that bypasses the S3 library, for the handler that stores it.
 #[derive(Clone)]
 pub struct RawBody {
     body: Arc<Mutex<Option<Incoming>>>,
     payload: Payload,
-    /// Of the signatures of its chunks.
+    /// Seed of the chunk signature chain.
     seed: Option<Seed>,
     progress: BodyProgress,
 }
@@ -62,12 +58,11 @@ impl RawBody {
         Self { body: Arc::new(Mutex::new(Some(body))), payload, seed, progress }
     }
 
-    /// The body, once.
+    /// Takes the body. Later calls return `None`.
     pub fn take(&self) -> Option<Incoming> {
         self.body.lock().ok()?.take()
     }
 
-    /// What the request says of it.
     pub fn payload(&self) -> &Payload {
         &self.payload
     }
@@ -77,7 +72,7 @@ impl RawBody {
         matches!(self.payload.framing, Framing::SignedChunks { .. })
     }
 
-    /// Opens it: `kept` are the kinds of checksums that must be known in the end, besides the one that the client gives.
+    /// Opens the body as a source. `stored_kinds` are checksums to compute in addition to the one that the client supplies.
     pub fn open(
         &self,
         expected: ExpectedDigests,
@@ -107,9 +102,8 @@ pub struct FormFile {
     pub first: Bytes,
     /// Finds the end of the file.
     pub scanner: FileScanner,
-    /// The unread rest.
+    /// The unread remainder of the body.
     pub body: Incoming,
-    /// The intake state of the request's connection.
     pub progress: BodyProgress,
 }
 
@@ -129,7 +123,7 @@ impl BodySource<Incoming> {
     }
 }
 
-/// A body as a source.
+/// Adapts a request body to the PUT pipeline's `Source`.
 pub struct BodySource<B> {
     body: B,
     size: u64,
@@ -152,7 +146,7 @@ impl<B> BodySource<B>
 where
     B: Body<Data = Bytes> + Unpin + Send,
 {
-    /// Over any body of `size` bytes after its framing.
+    /// `size` is the length of the data without its framing.
     pub fn new(
         body: B,
         size: u64,
@@ -183,7 +177,7 @@ where
         }
     }
 
-    /// How many data bytes are at the front of `frame`: 0 at the end of the body only.
+    /// Waits for data, and returns the number of data bytes at the front of `frame`. Returns 0 only at the end of the body.
     async fn data(&mut self) -> Result<usize, SourceError> {
         loop {
             let ready = match &mut self.framing {

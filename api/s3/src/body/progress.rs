@@ -1,11 +1,10 @@
-//! A request's body on its way in, as its connection knows of it: whether it was read to its end, and whether its client is silent while others
-//! wait for a connection.
+//! Tracks the reading of a request body for its connection: whether it was read to the end, and whether its client is idle while others wait for a connection.
 
 use super::idle::IdleSenders;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// Shared by the code that reads the body and the code that answers.
+/// Shared between the code that reads the body and the code that sends the response.
 #[derive(Clone, Default)]
 pub struct BodyProgress {
     is_drained: Arc<AtomicBool>,
@@ -13,22 +12,22 @@ pub struct BodyProgress {
 }
 
 impl BodyProgress {
-    /// Of a request whose client makes way for others when it is silent, among these.
+    /// Creates a tracker whose client can be evicted through `idle_senders` when it stalls.
     pub fn new(idle_senders: Arc<IdleSenders>) -> Self {
         Self { idle_senders: Some(idle_senders), ..Self::default() }
     }
 
-    /// The body was read to its end.
+    /// Records that the body was read to the end.
     pub fn mark_drained(&self) {
         self.is_drained.store(true, Ordering::Relaxed);
     }
 
-    /// When not, the connection cannot be used again.
+    /// Whether the body was read to the end. If not, the connection cannot be reused.
     pub fn is_drained(&self) -> bool {
         self.is_drained.load(Ordering::Relaxed)
     }
 
-    /// What the client sends next; `None` when it is silent and has to make way.
+    /// Awaits `next`, or returns `None` if the client is evicted for being idle.
     pub async fn next<T>(&self, next: impl Future<Output = T>) -> Option<T> {
         let Some(idle_senders) = &self.idle_senders else { return Some(next.await) };
         tokio::select! {

@@ -1,7 +1,6 @@
-//! Which web pages may use a bucket (cross-origin resource sharing): a browser asks before it sends a request of another origin's page, and shows
-//! the page only answers that say it may see them.
+//! Cross-origin resource sharing (CORS) for buckets: handles preflight requests, and adds the headers that let a page read responses.
 //!
-//! Nothing here decides who may do what: whoever signs no request gets nothing by it.
+//! CORS grants no access. Every request is still authorised as usual.
 
 mod rules;
 
@@ -23,20 +22,20 @@ use tenfour_ops::Backend;
 use tenfour_ops::users::ConfigRefresher;
 use tenfour_types::BucketName;
 
-/// What answers depend on where there are rules: caches have to know it, also of answers to requests that name no origin.
+/// `Vary` header for buckets with CORS rules. Caches need it even on responses to requests without an `Origin`.
 const VARY_VALUE: HeaderValue =
     HeaderValue::from_static("Origin, Access-Control-Request-Headers, Access-Control-Request-Method");
 
-/// What can be asked for.
+/// Methods that a preflight may request.
 const METHODS: [&str; 5] = ["GET", "HEAD", "PUT", "POST", "DELETE"];
 
-/// Pages send a few headers. Each is compared with all that a bucket's rules allow, and nobody has signed the question.
+/// Maximum number of headers in a preflight. Each is compared with all of a bucket's rules, and preflights are unauthenticated.
 const HEADERS_MAX: usize = 100;
 
-/// What browsers ask is answered by rules that are no older.
+/// Maximum age of the cached rules used for a preflight.
 const RULES_MAX_AGE: Duration = Duration::from_secs(1);
 
-/// Answers browsers, by the rules of buckets.
+/// Applies buckets' CORS rules.
 pub struct Cors {
     backend: Arc<dyn Backend>,
     refresher: ConfigRefresher,
@@ -44,7 +43,7 @@ pub struct Cors {
     domain: Option<String>,
 }
 
-/// A request that may come from a page, before it is answered.
+/// The parts of a request that determine its response's CORS headers.
 pub struct CorsRequest {
     bucket: BucketName,
     origin: Option<HeaderValue>,
@@ -52,13 +51,13 @@ pub struct CorsRequest {
 }
 
 impl Cors {
-    /// Below this domain, hosts name buckets.
+    /// `domain` is the base domain of virtual-hosted buckets.
     pub fn new(backend: Arc<dyn Backend>, domain: Option<&String>) -> Self {
         let refresher = ConfigRefresher::new(backend.clone());
         Self { backend, refresher, refreshed: Mutex::default(), domain: domain.cloned() }
     }
 
-    /// Whether a page may send the request that its browser describes. Nobody signs such a question.
+    /// Handles a preflight request, which is never signed.
     pub async fn preflight(&self, parts: &Parts) -> Result<HttpResponse, Rejection> {
         let insufficient = |text: String| custom("BadRequest", 400, text);
         let Some(origin) = parts.headers.get(ORIGIN) else {
@@ -89,19 +88,19 @@ impl Cors {
         if is_fresh && cached.is_ok() {
             return cached;
         }
-        // It may have been changed a moment ago.
+        // The rules may have just changed.
         let started = Instant::now();
         match self.refresher.refreshed().await {
             Ok(_) => {
                 *self.refreshed.lock() = Some(started);
                 reply(self.rules(&bucket))
             }
-            // A page that may send its request gets no more by it than who signs it may have.
+            // Fall back to the cached rules. This is safe, because the actual request is still authorised.
             Err(error) => cached.map_err(|_| error.into()),
         }
     }
 
-    /// What has to be known of a request, so that a page can be told of its answer. Nothing where no bucket has any rules.
+    /// Captures what `add_headers` needs from a request. Returns `None` early if it has no `Origin` and no bucket has settings.
     pub fn capture_request(&self, parts: &Parts) -> Option<CorsRequest> {
         if self.backend.config().settings.is_empty() && !parts.headers.contains_key(ORIGIN) {
             return None;
@@ -110,7 +109,7 @@ impl Cors {
         Some(CorsRequest { bucket, origin: parts.headers.get(ORIGIN).cloned(), method: parts.method.clone() })
     }
 
-    /// Lets a page see an answer, also one that refuses, if a rule of the bucket names its origin.
+    /// Adds CORS headers to a response, including an error response, if a bucket rule matches the origin.
     pub fn add_headers(&self, request: &CorsRequest, headers: &mut HeaderMap) {
         let Some(rules) = self.rules(&request.bucket) else { return };
         headers.append(VARY, VARY_VALUE);
@@ -131,7 +130,7 @@ fn header_str<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Option<&'a str> 
     headers.get(name).and_then(|value| value.to_str().ok())
 }
 
-/// The headers that the request would have, in lower case.
+/// Returns the header names in `Access-Control-Request-Headers`, in lower case.
 fn requested_headers(headers: &HeaderMap) -> Result<Vec<String>, Rejection> {
     let mut all = Vec::new();
     for value in headers.get_all(ACCESS_CONTROL_REQUEST_HEADERS) {
@@ -155,7 +154,7 @@ fn not_enabled() -> Rejection {
     custom("AccessForbidden", status, "CORSResponse: CORS is not enabled for this bucket.")
 }
 
-/// The text is Amazon's, with its misspelling: tools look for it.
+/// The text matches Amazon's, including the misspelling, because tools search for it.
 fn not_allowed() -> Rejection {
     let text = "CORSResponse: This CORS request is not allowed. This is usually because the evalution of Origin, request method / \
                 Access-Control-Request-Method or Access-Control-Request-Headers are not whitelisted by the resource's CORS spec.";

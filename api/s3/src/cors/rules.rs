@@ -1,4 +1,4 @@
-//! The rules: S3's document, checked when it is set, and read once for each version of it.
+//! A bucket's CORS configuration: validated when it is set, and parsed once per version.
 
 use crate::errors::{self, Rejection};
 use hyper::HeaderMap;
@@ -12,7 +12,7 @@ use s3s::xml::{Deserialize as _, Deserializer};
 use std::sync::Arc;
 use tenfour_metadata_client::api::cluster::BucketSettings;
 
-/// Its name among the documents of a bucket.
+/// Name of the CORS document in a bucket's settings.
 pub const DOCUMENT: &str = "cors";
 
 const RULES_MAX: usize = 100;
@@ -26,9 +26,9 @@ pub struct CorsRules(Vec<Rule>);
 #[derive(Debug)]
 struct Rule {
     config: CORSRule,
-    /// Patterns of headers that requests may have, in lower case.
+    /// Patterns of the allowed request headers, in lower case.
     allowed_headers: Vec<String>,
-    /// What an answer says of it.
+    /// Response headers for requests that match this rule.
     headers: Vec<(HeaderName, HeaderValue)>,
 }
 
@@ -40,20 +40,20 @@ pub struct RuleMatch<'a> {
 }
 
 impl CorsRules {
-    /// Those of a bucket, if it has some.
+    /// Returns a bucket's rules, if it has any.
     pub fn for_bucket(settings: &BucketSettings) -> Option<Arc<Self>> {
         let text = settings.documents.get(DOCUMENT)?;
         Some(settings.memo.get_or_init(|| Self::parse(text)))
     }
 
-    /// What cannot be read allows nothing.
+    /// A document that cannot be parsed allows nothing.
     fn parse(text: &str) -> Self {
         let read = CORSConfiguration::deserialize(&mut Deserializer::new(text.as_bytes()));
         let rules = read.map(|read| read.cors_rules).unwrap_or_default();
         Self(rules.into_iter().map(Rule::new).collect())
     }
 
-    /// The first rule by which a page of this origin may send a request of this method with these headers.
+    /// Returns the first rule that allows this origin, method and headers.
     pub fn find(&self, origin: &str, method: &str, headers: &[String]) -> Option<RuleMatch<'_>> {
         self.0.iter().find_map(|rule| {
             let CORSRule { allowed_origins, allowed_methods, .. } = &rule.config;
@@ -84,7 +84,7 @@ impl Rule {
 }
 
 impl RuleMatch<'_> {
-    /// Says so in an answer.
+    /// Adds the rule's CORS headers to a response.
     pub fn add_headers(&self, headers: &mut HeaderMap, origin: &HeaderValue) {
         if self.is_wildcard {
             headers.insert(ACCESS_CONTROL_ALLOW_ORIGIN, HeaderValue::from_static(ANY));
@@ -98,7 +98,7 @@ impl RuleMatch<'_> {
     }
 }
 
-/// Whether a text fits a pattern, in which one `*` may stand for anything.
+/// Whether `text` matches `pattern`, which may contain one `*` wildcard.
 fn wildcard_matches(pattern: &str, text: &str) -> bool {
     match pattern.split_once('*') {
         Some((first, last)) => {
@@ -108,7 +108,7 @@ fn wildcard_matches(pattern: &str, text: &str) -> bool {
     }
 }
 
-/// Refuses rules that S3 refuses.
+/// Validates a CORS configuration as S3 does.
 pub fn check(config: &CORSConfiguration) -> Result<(), Rejection> {
     let malformed = || {
         let text =

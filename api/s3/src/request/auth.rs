@@ -1,4 +1,4 @@
-//! The check that comes before an operation's body is read.
+//! The authorisation check that runs before an operation's body is read.
 
 pub mod conditions;
 
@@ -17,15 +17,14 @@ use tenfour_ops::users::ConfigRefresher;
 use tenfour_ops::{Backend, OpError, actions, condition_keys, reading, upload};
 use tenfour_types::{BucketName, ObjectKey, VersionRef};
 
-/// Makes the decision as far as it can be made before a body is read, and refuses requests for what is not supported. It leaves who asks
-/// ([`Requester`]) and what for ([`AccessRequest`]) among the request's extensions.
+/// Authorises a request as far as possible before its body is read, and rejects unsupported features. Stores the [`Requester`] and the [`AccessRequest`] in the request's extensions.
 pub struct AccessCheck {
     backend: Arc<dyn Backend>,
     refresher: ConfigRefresher,
     key_usage: KeyUsageRecorder,
 }
 
-/// What a request is for, beside its bucket.
+/// A request's operation, and the object within its bucket.
 struct Target<'a> {
     operation: &'a str,
     key: Option<ObjectKey>,
@@ -33,12 +32,11 @@ struct Target<'a> {
 }
 
 impl AccessCheck {
-    /// Over a backend's users and buckets.
     pub fn new(backend: Arc<dyn Backend>, key_usage: KeyUsageRecorder) -> Self {
         Self { refresher: ConfigRefresher::new(backend.clone()), backend, key_usage }
     }
 
-    /// Decides by the cached version, or by the newest when that one refuses.
+    /// Authorises with the cached configuration, refreshing it if that denies access.
     async fn decide_with_refresh(
         &self,
         access: AccessRequest,
@@ -49,7 +47,7 @@ impl AccessCheck {
         }
         match self.decide(access.clone(), target).await {
             Ok(access) => Ok(access),
-            // Anybody can be refused as often as they like: the newest version is asked for once for all of them.
+            // Anonymous clients can cause any number of denials, so they share one coalesced refresh.
             Err(_) => {
                 self.refresher.refreshed().await?;
                 self.decide(access, target).await
@@ -71,7 +69,7 @@ impl S3Access for AccessCheck {
     async fn check(&self, context: &mut S3AccessContext<'_>) -> S3Result<()> {
         let requester = requester(context);
         self.key_usage.record(&requester, "s3");
-        // The library does not see all that an object keeps.
+        // Use the headers as sent: the library does not see all those that an object stores.
         let sent = normalize::sent(context.extensions_mut());
         let operation = context.s3_op().name();
         refuse_unsupported(context.headers()).map_err(s3)?;
@@ -112,7 +110,7 @@ impl S3Access for AccessCheck {
     }
 }
 
-/// Who sent a request, by the signature that the library has verified, now or before the request was written anew.
+/// Returns the requester, from the signature that the library verified either now or before the request was rewritten.
 fn requester(context: &mut S3AccessContext<'_>) -> Requester {
     let signer =
         context.credentials().map(|known| Requester::new(&known.access_key, known.secret_key.expose()));
@@ -124,7 +122,7 @@ fn requester(context: &mut S3AccessContext<'_>) -> Requester {
     requester
 }
 
-/// A bucket's name, checked.
+/// Validates a bucket name.
 pub fn bucket_name(name: &str) -> Result<BucketName, errors::Rejection> {
     BucketName::new(name)
         .map_err(|error| errors::rejection(S3ErrorCode::InvalidBucketName, error.to_string()))

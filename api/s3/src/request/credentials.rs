@@ -1,9 +1,8 @@
-//! Who a signature belongs to, for the S3 library.
+//! Looks up secret keys for the S3 library's signature check.
 //!
-//! It asks for the secret of an access key; that comes from the cached users. An unknown key asks the metadata service first, so that a user who
-//! was created a moment ago gets in at once; such questions are gathered, since anybody can send unknown keys.
+//! Secrets come from the cached users. An unknown key triggers a refresh from the metadata service, so that a newly created user works immediately. Refreshes are coalesced, because unauthenticated clients can send unknown keys.
 //!
-//! The secret of temporary credentials follows from their access key. It opens nothing without their token ([`super::session`]).
+//! The secret of temporary credentials is derived from their access key, and is useless without their token ([`super::session`]).
 
 use crate::errors::{self, s3};
 use s3s::auth::{S3Auth, SecretKey};
@@ -21,12 +20,11 @@ pub struct ConnectedUsers {
 }
 
 impl ConnectedUsers {
-    /// Over a backend's users.
     pub fn new(backend: Arc<dyn Backend>) -> Self {
         Self { refresher: ConfigRefresher::new(backend.clone()), backend }
     }
 
-    /// Users as they are now: asked for once for all who wait, so for those too who have not said who they are.
+    /// Returns the latest configuration. Concurrent callers share one refresh, so this is safe for unauthenticated requests.
     pub async fn refreshed(&self) -> Result<Arc<Config>, OpError> {
         self.refresher.refreshed().await
     }

@@ -25,12 +25,12 @@ pub const FIELDS_BYTES_MAX: usize = 256 << 10;
 /// Bytes that are read before the first attempt to parse. Smaller forms arrive whole, so their files can be packed like other small objects.
 const READ_AHEAD_BYTES: usize = 64 << 10;
 const FIELDS_MAX: usize = 100;
-/// The standard allows 72.
+/// RFC 2046 allows 72, including the leading hyphens.
 const BOUNDARY_BYTES_MAX: usize = 256;
-/// Stands for the file's name in the values of fields.
+/// Placeholder for the file name in field values.
 const FILE_NAME: &str = "${filename}";
 
-/// The fields before the file, by lower-case name. Of repeated fields the last one counts.
+/// The fields before the file, by lower-case name. If a field is repeated, the last value wins.
 pub type Fields = BTreeMap<String, String>;
 
 /// A form whose file is still to be read.
@@ -153,17 +153,17 @@ fn with_file_name(mut fields: Fields, file_name: &str) -> Option<Fields> {
     Some(fields)
 }
 
-/// What is before and behind the first such bytes.
+/// Splits `bytes` around the first occurrence of `at`.
 fn split<'a>(bytes: &'a [u8], at: &[u8]) -> Option<(&'a [u8], &'a [u8])> {
     let found = memchr::memmem::find(bytes, at)?;
     Some((&bytes[..found], &bytes[found + at.len()..]))
 }
 
-/// What a `Content-Disposition` says behind `form-data`.
+/// The parameters of a `Content-Disposition: form-data` header.
 struct Parameters<'a>(Vec<(&'a str, String)>);
 
 impl<'a> Parameters<'a> {
-    /// `; name=value; name="value"`.
+    /// Parses `; name=value; name="value"`.
     fn parse(disposition: &'a str) -> Option<Self> {
         let (_, mut rest) = disposition.split_once(';')?;
         let mut found = Vec::new();
@@ -190,10 +190,10 @@ impl<'a> Parameters<'a> {
         self.0.iter().find(|(known, _)| known.eq_ignore_ascii_case(name)).map(|(_, value)| value.as_str())
     }
 
-    /// Empty when none is given.
+    /// Returns the file name without its directory; empty if none is given.
     fn file_name(&self) -> Option<String> {
         let path = match self.get("filename*") {
-            // `utf-8''a%20b`: .NET sends it too, and has the other one in base64 where it is not ASCII.
+            // Prefer `filename*` (`utf-8''a%20b`): .NET sends both, and base64-encodes a non-ASCII `filename`.
             Some(encoded) => percent_decode(encoded.splitn(3, '\'').nth(2)?, false)?,
             None => self.get("filename").unwrap_or_default().to_owned(),
         };
@@ -201,8 +201,7 @@ impl<'a> Parameters<'a> {
     }
 }
 
-/// The value up to the quote that ends it, and what follows. A backslash stands for itself but before a quote or another one: Go
-/// escapes these two, and old browsers send `C:\a\b` as it is. Today's send a quote as `%22`.
+/// Returns a quoted value and the text after its closing quote. A backslash is literal except before a quote or a backslash: Go escapes those two, while old browsers send `C:\a\b` unescaped. Current browsers send a quote as `%22`.
 fn parse_quoted(text: &str) -> Option<(String, &str)> {
     let (mut value, mut rest) = (String::new(), text.chars());
     loop {
@@ -224,7 +223,7 @@ mod tests {
                         --x\r\nContent-Disposition: form-data; name=\"file\"; filename=\"C:\\b\\c d.png\"\r\n\
                         Content-Type: image/png\r\nContent-Length: 4\r\n\r\n\r\n--\r\n--x--\r\n";
 
-    /// The key of `FORM` when its file is sent so.
+    /// Returns the key of `FORM` with `file` as the file's disposition parameters.
     fn key(file: &str) -> Option<String> {
         let form = FORM.replace("name=\"file\"; filename=\"C:\\b\\c d.png\"", file);
         Form::parse(form.as_bytes())?.fields.remove("key")
@@ -233,7 +232,7 @@ mod tests {
     #[test]
     fn all_client_filename_styles_are_parsed() {
         for (file, expected) in [
-            // .NET, Go, browsers of today and of old.
+            // .NET, Go, and current and old browsers.
             ("name=file; filename=x.png; filename*=utf-8''x.png", "a/x.png"),
             ("name=file; filename=\"=?utf-8?B?w6QvYg==?=\"; filename*=utf-8''%C3%A4%20b", "a/ä b"),
             (r#"name="file"; filename="a \"b\"; c\\""#, "a/"),

@@ -1,11 +1,6 @@
-//! What is refused before the S3 library sees a request, and what the request says of its body.
+//! Validates a request before the S3 library sees it, and determines how its body is framed.
 //!
-//! The library verifies signatures, but (in the version that is pinned) does not mind headers that nobody signed, takes
-//! SigV2 everywhere, and holds a whole aws-chunked chunk in memory. So, in front of it: every `x-amz-*` header must be
-//! among the signed ones; there is at most one kind of signature, and it is one that is allowed; the length of the body is
-//! known and bounded. Unsigned requests may read, upload whole objects and delete objects, at most.
-//! Nothing here decides who may do what; what the decision may want to know of the request
-//! is noted here, as the client sent it.
+//! The pinned version of the library verifies signatures, but ignores unsigned headers, accepts SigV2 everywhere, and buffers whole aws-chunked chunks. This module therefore requires that every `x-amz-*` header is signed, that there is at most one signature and of an allowed kind, and that the body's length is known and bounded. Unsigned requests may at most read, upload whole objects and delete objects. Authorisation happens later; the inputs for its conditions are captured here, as the client sent them.
 
 use super::auth;
 use super::auth::conditions::HttpConditions;
@@ -24,11 +19,11 @@ use tenfour_ops::requester::RequestContext;
 use tenfour_types::limits::PUT_BYTES_MAX;
 use tenfour_types::rdma_token::headers::CONTROL_PREFIXES;
 
-/// Most tags in it: the library makes some hundred bytes of an empty one. That list has 160,000.
+/// Maximum number of tags in an XML body, since the library allocates a few hundred bytes even for an empty one. The longest valid part list has 160,000.
 pub const XML_TAGS_MAX: usize = 200_000;
 /// Maximum size of a browser form: its file, and fields before and after it.
 const FORM_BYTES_MAX: u64 = PUT_BYTES_MAX + 2 * FIELDS_BYTES_MAX as u64;
-/// Headers that must not come twice, since their readers would take different ones.
+/// Headers that must not be repeated, because different parsers could pick different values.
 const SINGLE_HEADERS: [&str; 16] = [
     "authorization",
     "content-type",
@@ -61,16 +56,16 @@ const NON_PAYLOAD_SUBRESOURCES: [&str; 10] = [
     "annotation",
 ];
 
-/// A request that may go on to the library.
+/// A request that may be passed to the library.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Admitted {
-    /// How it proves who sent it.
+    /// How the request is signed.
     pub signature: SignatureKind,
-    /// When its body is the bytes of an object or a part.
+    /// Set if the body is the data of an object or a part.
     pub payload: Option<Payload>,
 }
 
-/// Admits a request, or says why not. Adds the headers that were sent in the query.
+/// Admits or rejects a request. Also copies headers that were sent as query parameters into `parts`.
 pub fn admit(parts: &mut Parts, rules: &RequestRules) -> Result<Admitted, Rejection> {
     let query = Query::parse(parts.uri.query())
         .ok_or_else(|| errors::rejection(S3ErrorCode::InvalidURI, "The query of the URI is malformed."))?;
@@ -97,7 +92,7 @@ pub fn admit(parts: &mut Parts, rules: &RequestRules) -> Result<Admitted, Reject
     let length = content_length(&parts.headers)?;
     let has_object_data = is_object_payload(parts, &query, rules);
     let is_anonymous = signature == SignatureKind::Anonymous;
-    // A path that cannot be a bucket's is nothing to strangers either.
+    // Anonymous requests get AccessDenied even for an invalid bucket name.
     if is_anonymous
         && !(may_be_anonymous(parts, &query, rules, has_object_data)
             && check_bucket_name(parts, rules).is_ok())
@@ -128,7 +123,7 @@ fn reject_s3_control(parts: &Parts) -> Result<(), Rejection> {
     Ok(())
 }
 
-/// Reads without a body, PUTs of whole objects, and deletes of objects.
+/// Whether the request may be unsigned: a read without a body, a PUT of a whole object, or an object delete.
 fn may_be_anonymous(parts: &Parts, query: &Query, rules: &RequestRules, is_object_payload: bool) -> bool {
     let has_body = parts.headers.contains_key(header::TRANSFER_ENCODING)
         || parts.headers.get(header::CONTENT_LENGTH).is_some_and(|length| length != "0");
@@ -162,7 +157,7 @@ fn reject_duplicates(headers: &HeaderMap) -> Result<(), Rejection> {
     }
 }
 
-/// Whether the request's body is the bytes of an object or a part.
+/// Whether the request's body is the data of an object or a part.
 fn is_object_payload(parts: &Parts, query: &Query, rules: &RequestRules) -> bool {
     parts.method == Method::PUT
         && !parts.headers.contains_key("x-amz-copy-source")
@@ -171,7 +166,7 @@ fn is_object_payload(parts: &Parts, query: &Query, rules: &RequestRules) -> bool
         && names_object(parts, rules)
 }
 
-/// Says what a bucket's name looks like when the path has one that is not valid: the library's own refusal has no text.
+/// Rejects an invalid bucket name in the path with an explanation, which the library's own error lacks.
 pub fn check_bucket_name(parts: &Parts, rules: &RequestRules) -> Result<(), Rejection> {
     let path = parts.uri.path().trim_start_matches('/');
     let name = path.split_once('/').map_or(path, |(name, _)| name);
@@ -211,7 +206,7 @@ fn payload(
     let (framing, sha256) = framing(headers)?;
     let is_bound = match signature {
         SignatureKind::Header(_) => true,
-        // Nothing is signed, so that nothing is left out.
+        // Nothing is signed, so unsigned chunks bypass no signature.
         SignatureKind::Anonymous => framing == Framing::UnsignedChunks,
         _ => false,
     };

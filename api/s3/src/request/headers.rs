@@ -1,4 +1,4 @@
-//! Headers of requests: which an object keeps, and which ask for what is not there.
+//! Extracts the request headers that are stored with an object, and re-exports the check for unsupported ones.
 
 pub use super::unsupported::check_headers as refuse_unsupported;
 use crate::encoded_words;
@@ -10,7 +10,7 @@ use tenfour_access::acl_request::{AclError, RequestedAcl, is_acl_header};
 use tenfour_ops::headers::{USER_PREFIX, check_size, is_stored};
 use tenfour_types::Headers;
 
-/// What is kept of a request's headers.
+/// Returns the headers to store with an object.
 pub fn stored_headers(headers: &HeaderMap) -> Result<Headers, Rejection> {
     let mut stored = Headers::default();
     for name in headers.keys().filter(|name| is_stored(name.as_str())) {
@@ -21,7 +21,7 @@ pub fn stored_headers(headers: &HeaderMap) -> Result<Headers, Rejection> {
     Ok(stored)
 }
 
-/// What a decision reads of a header: all its values, joined as an object keeps them. One that is not text is there all the same.
+/// Returns a header's values for authorisation, joined as they would be stored. Invalid UTF-8 is replaced, so that the header still counts as present.
 pub fn joined(headers: &HeaderMap, name: &str) -> Option<String> {
     let mut values = headers.get_all(name).iter().map(|value| String::from_utf8_lossy(value.as_bytes()));
     let first = values.next()?.into_owned();
@@ -33,7 +33,7 @@ pub fn joined(headers: &HeaderMap, name: &str) -> Option<String> {
     )
 }
 
-/// All values of a header, joined; `None` when nothing is left to keep.
+/// Returns a header's joined values, or `None` if nothing remains to be stored.
 fn value(headers: &HeaderMap, name: &HeaderName) -> Result<Option<String>, Rejection> {
     let mut joined = String::new();
     for value in headers.get_all(name) {
@@ -57,7 +57,7 @@ fn without_aws_chunked(encodings: &str) -> String {
     encodings.split(',').map(str::trim).filter(is_kept).collect::<Vec<_>>().join(",")
 }
 
-/// The access control list that a request asks for.
+/// Parses the ACL in a request's headers.
 pub fn requested_acl(headers: &HeaderMap) -> Result<RequestedAcl, Rejection> {
     let acl_headers = headers.iter().filter(|(name, _)| is_acl_header(name.as_str()));
     let mut read = Vec::new();

@@ -71,7 +71,7 @@ fn is_header(name: &str) -> bool {
     }
     let lower = name.to_ascii_lowercase();
     match lower.trim_start_matches("x-amz-") {
-        // As in S3, these count in lower case only. Older SDKs for Go capitalize them.
+        // As in S3, these are honoured only in lower case. Older Go SDKs capitalize them.
         "expected-bucket-owner" | "source-expected-bucket-owner" => name == lower,
         "checksum-algorithm" | "checksum-mode" | "checksum-type" => true,
         // The SDK for JavaScript presigns the checksum of an empty body.
@@ -84,7 +84,7 @@ fn is_ignored(name: &str, value: &str) -> bool {
     value.is_empty() && !super::normalize::keeps_empty_value(&name.to_ascii_lowercase())
 }
 
-/// Copies the parameters whose lower-case name `is_wanted`, unless the request has that header.
+/// Copies the parameters whose lower-case name matches `predicate`, unless the request already has that header.
 fn fill_in(headers: &mut HeaderMap, query: &Query, predicate: fn(&str) -> bool) -> Result<(), Rejection> {
     for (name, value) in query.pairs() {
         if predicate(&name.to_ascii_lowercase()) && !headers.contains_key(name) {
@@ -100,7 +100,7 @@ fn insert(headers: &mut HeaderMap, name: &str, value: &str) -> Result<(), Reject
     Ok(())
 }
 
-/// The header that a query parameter or a form field stands for.
+/// Converts a query parameter or form field to a header.
 pub fn parse_header(name: &str, value: &str) -> Result<(HeaderName, HeaderValue), Rejection> {
     name.parse().ok().zip(HeaderValue::from_bytes(value.trim().as_bytes()).ok()).ok_or_else(|| {
         let text = format!(

@@ -1,9 +1,6 @@
-//! Which bucket a request's host names.
+//! Virtual-hosted-style addressing: determines which bucket a request's `Host` names.
 //!
-//! A client names its bucket in the path, or in front of the host: `photos.s3.example.com`. Below the configured domain that is read so.
-//! Everywhere else buckets stand in the path only, and a client that thinks otherwise means another thing than it asks for: it would get
-//! the list of all buckets for that of its objects, and its object's deletion would be that of a bucket. So a request whose host begins with
-//! the name of a bucket is refused there ([`MisaddressedRequests`]).
+//! A client names its bucket either in the path or as a host prefix, as in `photos.s3.example.com`. The prefix is honoured only under the configured domain. Elsewhere only path-style addressing applies, and a virtual-hosted request would be misread: ListObjects would become ListBuckets, and DeleteObject would become DeleteBucket. Outside the domain, requests whose host starts with a bucket's name are therefore rejected ([`MisaddressedRequests`]).
 
 use super::signature::RequestRules;
 use crate::errors::{self, Rejection, s3};
@@ -24,7 +21,7 @@ use tenfour_ops::users::ConfigRefresher;
 use tenfour_types::BucketName;
 use thiserror::Error;
 
-/// What a query has when it lists the objects of a bucket, and never when it lists buckets.
+/// Query parameters that occur in object listings, but never in ListBuckets.
 const LIST_OBJECTS_PARAMETERS: [&str; 9] = [
     "list-type",
     "delimiter",
@@ -37,31 +34,31 @@ const LIST_OBJECTS_PARAMETERS: [&str; 9] = [
     "uploads",
 ];
 
-/// The domain for bucket names in `Host` is not valid.
+/// The domain for virtual-hosted buckets is invalid.
 #[derive(Debug, Error)]
 #[error("invalid domain '{0}' for virtual-hosted buckets: expected a name such as s3.example.com")]
 pub struct DomainError(String);
 
-/// The domain that is configured, checked.
+/// Validates the configured domain.
 pub fn domain(text: &str) -> Result<String, DomainError> {
     let domain = text.trim();
     SingleDomain::new(domain.trim_end_matches('.')).map_err(|_| DomainError(text.to_owned()))?;
     Ok(domain.to_owned())
 }
 
-/// The host that a request names; empty when it names none.
+/// Returns the `Host` header, or an empty string if there is none.
 fn host_header(headers: &HeaderMap) -> &str {
     headers.get(header::HOST).and_then(|host| host.to_str().ok()).unwrap_or_default()
 }
 
-/// A host's name without its port and the dot that may end it; `None` for an address. A proxy may have another port than this server.
+/// Returns the host name without its port and trailing dot, or `None` for an IP address. The port is ignored because a proxy may use a different one.
 fn host_name(host: &str) -> Option<&str> {
     let name = host.split_once(':').map_or(host, |(name, _)| name);
     let name = name.strip_suffix('.').unwrap_or(name);
     (!name.is_empty() && !name.starts_with('[') && name.parse::<IpAddr>().is_err()).then_some(name)
 }
 
-/// The bucket that a host's name has before the domain.
+/// Returns the bucket name that precedes `domain` in `host`.
 fn bucket_below(domain: &str, host: &str) -> Option<String> {
     let (domain, host) = (host_name(domain)?, host_name(host)?);
     let (bucket, rest) = host.split_at_checked(host.len().checked_sub(domain.len() + 1)?)?;
@@ -69,7 +66,7 @@ fn bucket_below(domain: &str, host: &str) -> Option<String> {
     (is_below && !bucket.is_empty()).then(|| bucket.to_ascii_lowercase())
 }
 
-/// Whether a host is the domain or a name below it.
+/// Returns whether `host` is `domain` or a subdomain of it.
 fn is_at_or_below(domain: &str, host: &str) -> bool {
     let is_domain = host_name(domain)
         .zip(host_name(host))
@@ -77,12 +74,12 @@ fn is_at_or_below(domain: &str, host: &str) -> bool {
     is_domain || bucket_below(domain, host).is_some()
 }
 
-/// Whether the bucket is part of the host's name.
+/// Returns whether the request names its bucket in the host.
 pub fn is_virtual_hosted(headers: &HeaderMap, rules: &RequestRules) -> bool {
     rules.domain.as_ref().is_some_and(|domain| bucket_below(domain, host_header(headers)).is_some())
 }
 
-/// Whether the path, with the host, names a key.
+/// Returns whether the request addresses an object rather than a bucket.
 pub fn names_object(parts: &Parts, rules: &RequestRules) -> bool {
     let path = parts.uri.path().trim_start_matches('/');
     if is_virtual_hosted(&parts.headers, rules) {
@@ -91,7 +88,7 @@ pub fn names_object(parts: &Parts, rules: &RequestRules) -> bool {
     path.split_once('/').is_some_and(|(_, key)| !key.is_empty())
 }
 
-/// The bucket that a request is for, by its host or its path, and what follows it in the path, as it was sent.
+/// Returns the request's bucket, from its host or path, and the rest of the path, still percent-encoded.
 pub fn bucket_and_path<'a>(
     headers: &HeaderMap,
     uri: &'a Uri,
@@ -105,7 +102,7 @@ pub fn bucket_and_path<'a>(
     Some((BucketName::new(&percent_decode(bucket, false)?).ok()?, key))
 }
 
-/// Tells the library which bucket a host's name has before this domain. Under any other name of this server, buckets are named in the path.
+/// Resolves virtual-hosted buckets under this domain for s3s. Any other host uses path-style addressing.
 pub struct VirtualHostDomain(pub String);
 
 impl S3Host for VirtualHostDomain {
@@ -118,13 +115,12 @@ impl S3Host for VirtualHostDomain {
     }
 }
 
-/// Whether there is room for a bucket's name before a host's own.
+/// Returns whether the host has several labels, so that it could start with a bucket name.
 fn may_name_bucket(host: &str) -> bool {
     host_name(host).is_some_and(|host| host.contains('.'))
 }
 
-/// Refuses to list buckets for who wants to list objects. The host may name a bucket that is not there: told that it is empty, a client that
-/// mirrors it would remove all that it has.
+/// Rejects a ListBuckets request that was meant as an object listing. The host may name a nonexistent bucket, and a mirroring client that saw it as empty would delete its own copies.
 pub fn check_list_buckets(operation: &str, headers: &HeaderMap, uri: &Uri) -> Result<(), Rejection> {
     if operation != "ListBuckets"
         || !may_name_bucket(host_header(headers))
@@ -139,8 +135,7 @@ pub fn check_list_buckets(operation: &str, headers: &HeaderMap, uri: &Uri) -> Re
     Err(errors::rejection(S3ErrorCode::InvalidRequest, text))
 }
 
-/// Refuses to create a bucket that the host of its own request begins with, where the domain does not say what that means: from then on, every
-/// request by that name would be taken for one to the bucket ([`MisaddressedRequests`]).
+/// Rejects the creation of a bucket whose name is a prefix of the request's own host, unless the host is within the domain. All later requests to that host would be treated as misaddressed ([`MisaddressedRequests`]).
 pub fn check_host_conflict(
     bucket: &BucketName,
     headers: &HeaderMap,
@@ -160,14 +155,14 @@ pub fn check_host_conflict(
     Err(errors::rejection(S3ErrorCode::InvalidRequest, text))
 }
 
-/// A bucket at the beginning of a host's name, and what follows it.
+/// A host name split into a leading bucket name and the rest.
 struct HostBucket {
     bucket: BucketName,
     rest: String,
 }
 
 impl HostBucket {
-    /// Where the host is neither the domain nor below it. Names of buckets may have dots.
+    /// Finds an existing bucket whose name prefixes `host`, if the host is outside the domain. Bucket names may contain dots.
     fn find(host: &str, domain: Option<&str>, config: &Config) -> Option<Self> {
         if domain.is_some_and(|domain| is_at_or_below(domain, host)) {
             return None;
@@ -180,7 +175,7 @@ impl HostBucket {
         })
     }
 
-    /// What the sender of a request to this host is told.
+    /// Builds the error for a request to this host.
     fn rejection(&self, host: &str) -> Rejection {
         let Self { bucket, rest } = self;
         let text = format!(
@@ -190,18 +185,18 @@ impl HostBucket {
     }
 }
 
-/// Refuses requests that mean a bucket by their host's name where nobody said that it may stand there.
+/// Rejects virtual-hosted-style requests to hosts outside the configured domain.
 ///
-/// Who sent one is verified first, and what was signed is read as it was meant: a wrong signature is answered as everywhere.
+/// The signature is verified first, with the bucket interpreted as the client intended, so a bad signature gets the usual error.
 pub struct MisaddressedRequests {
     buckets: BucketResolver,
     refresher: ConfigRefresher,
-    /// Answers them.
+    /// The service that verifies and rejects these requests.
     pub service: S3Service,
 }
 
 impl MisaddressedRequests {
-    /// `builder` knows how signatures are verified.
+    /// `builder` must already be configured to verify signatures.
     pub fn new(backend: Arc<dyn Backend>, domain: Option<&String>, mut builder: S3ServiceBuilder) -> Self {
         let refresher = ConfigRefresher::new(backend.clone());
         let buckets = BucketResolver { backend, domain: domain.cloned() };
@@ -210,7 +205,7 @@ impl MisaddressedRequests {
         Self { buckets, refresher, service: builder.build() }
     }
 
-    /// How such a request is to be read; `None` for every other one.
+    /// Returns the rules for parsing a misaddressed request, or `None` if the request is not misaddressed.
     pub async fn rules(
         &self,
         parts: &Parts,
@@ -221,7 +216,7 @@ impl MisaddressedRequests {
         if is_below || !may_name_bucket(host) {
             return Ok(None);
         }
-        // A bucket that was made a moment ago is not cached yet. What goes to an object in the path's bucket waits for no question.
+        // A newly created bucket may not be cached yet, so refresh the configuration. Object requests skip the refresh unless the host matches a cached bucket.
         if self.buckets.resolve(host).is_none() && !is_bucket_level_request(parts) {
             return Ok(None);
         }
@@ -232,20 +227,19 @@ impl MisaddressedRequests {
     }
 }
 
-/// Whether a request, read by its path, removes just this bucket: so does who wants a host's name back. Meant for an object of that name in the
-/// bucket, it is refused while there is any.
+/// Returns whether the request, read as path-style, deletes exactly this bucket, which is how an operator frees the host name. If it was meant for an object of that name, it fails as long as the bucket has any object.
 fn is_delete_bucket(parts: &Parts, bucket: &BucketName) -> bool {
     let path = parts.uri.path().strip_prefix('/').unwrap_or_default();
     parts.method == Method::DELETE && path.strip_suffix('/').unwrap_or(path) == bucket.as_str()
 }
 
-/// Whether a request, read by its path, lists, makes or removes buckets.
+/// Returns whether the request, read as path-style, lists, creates or deletes buckets.
 fn is_bucket_level_request(parts: &Parts) -> bool {
     let path = parts.uri.path().trim_matches('/');
     path.is_empty() || (!path.contains('/') && matches!(parts.method, Method::PUT | Method::DELETE))
 }
 
-/// The buckets that hosts may begin with, and the domain below which that is right.
+/// Matches hosts outside the configured domain against existing buckets.
 #[derive(Clone)]
 struct BucketResolver {
     backend: Arc<dyn Backend>,
@@ -258,7 +252,7 @@ impl BucketResolver {
     }
 }
 
-/// Tells the library which bucket is meant: signatures of version 2 cover it.
+/// Reports the intended bucket to s3s, because SigV2 signatures cover it.
 impl S3Host for BucketResolver {
     fn parse_host_header<'a>(&'a self, host: &'a str) -> S3Result<VirtualHost<'a>> {
         let virtual_host = VirtualHost::new(host);
@@ -269,14 +263,14 @@ impl S3Host for BucketResolver {
     }
 }
 
-/// Refuses whatever was asked.
+/// Rejects every request.
 #[async_trait::async_trait]
 impl S3Route for BucketResolver {
     fn is_match(&self, _: &Method, _: &Uri, _: &HeaderMap, _: &mut Extensions) -> bool {
         true
     }
 
-    /// The gateway verifies forms itself, so s3s knows no credentials for them.
+    /// The gateway verifies POST forms itself, so s3s has no credentials for them.
     async fn check_access(&self, request: &mut S3Request<Body>) -> S3Result<()> {
         let has_signed_form =
             request.extensions.get::<Requester>().is_some_and(|requester| !requester.is_anonymous());
@@ -288,7 +282,7 @@ impl S3Route for BucketResolver {
 
     async fn call(&self, request: S3Request<Body>) -> S3Result<S3Response<Body>> {
         let host = host_header(&request.headers);
-        // It may have been removed meanwhile.
+        // The bucket may have been deleted in the meantime.
         let no_such_bucket =
             || errors::rejection(S3ErrorCode::NoSuchBucket, "The specified bucket does not exist");
         Err(s3(self.resolve(host).map_or_else(no_such_bucket, |host_bucket| {

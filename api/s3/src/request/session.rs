@@ -1,7 +1,6 @@
-//! Temporary credentials: the token that comes with a request.
+//! Verifies the session token of temporary credentials.
 //!
-//! What it says is left among the request's extensions. Whether the request was signed with the session's keys is found out later, and
-//! [`Requester::with_session`](tenfour_ops::requester::Requester::with_session) takes the session of who signed, and no other.
+//! The decoded session is stored in the request's extensions. The signature is verified later, and [`Requester::with_session`](crate::ops::requester::Requester::with_session) accepts the session only if it belongs to the signer.
 
 use super::signature::signed_by;
 use crate::errors::{self, Rejection};
@@ -16,15 +15,15 @@ use tenfour_ops::{Backend, now_ms};
 use tenfour_types::native::Retry;
 
 const TOKEN: HeaderName = HeaderName::from_static("x-amz-security-token");
-/// Where presigned URLs of version 4 have it.
+/// Query parameter that carries the token in SigV4 presigned URLs.
 const TOKEN_V4: &str = "X-Amz-Security-Token";
 
-/// Verifies the token of a request that has one, and leaves what it says among the request's extensions.
+/// Verifies the request's session token, if any, and stores the session in the request's extensions.
 pub fn admit(parts: &mut Parts, backend: &dyn Backend) -> Result<(), Rejection> {
-    // One that is malformed is refused by who reads it next.
+    // A malformed query is rejected by the next stage that parses it.
     let Some(query) = Query::parse(parts.uri.query()) else { return Ok(()) };
     let in_header = parts.headers.get(&TOKEN).map(|value| value.to_str().unwrap_or_default().to_owned());
-    // Of version 2 the signature covers it as if it were a header: that is where the library looks for it.
+    // SigV2 signs the token parameter as if it were a header, and s3s looks for it among the headers.
     let v2_token = query.get(TOKEN.as_str()).map(str::to_owned);
     let candidates = [in_header, query.get(TOKEN_V4).map(str::to_owned), v2_token.clone()];
     let mut tokens = candidates.into_iter().flatten().filter(|token| !token.is_empty());
@@ -50,7 +49,7 @@ pub fn admit(parts: &mut Parts, backend: &dyn Backend) -> Result<(), Rejection> 
     Ok(())
 }
 
-/// The session of a token that came with an access key.
+/// Verifies a token against its access key, and returns the session.
 pub fn open(token: &str, access_key: &str, backend: &dyn Backend) -> Result<Arc<Session>, Rejection> {
     sessions::session(&backend.config(), token, access_key, now_ms() / 1000).map(Arc::new).map_err(rejection)
 }
@@ -61,7 +60,7 @@ fn rejection(error: TokenError) -> Rejection {
             errors::custom("InvalidToken", 400, "The provided token is malformed or otherwise invalid.")
         }
         TokenError::Expired => errors::custom("ExpiredToken", 400, "The provided token has expired."),
-        // The gateway hears of it within milliseconds, as a rule.
+        // The gateway usually receives the new configuration within milliseconds.
         TokenError::Newer => {
             let text = "The provided token is newer than this gateway's copy of the configuration. Please try again.";
             errors::rejection(S3ErrorCode::ServiceUnavailable, text)

@@ -1,6 +1,6 @@
-//! How a request proves who sent it: exactly one kind of signature, of a kind that is allowed, over everything that steers it.
+//! Checks how a request is signed: it must have at most one signature, of an allowed kind, that covers every header that affects it.
 //!
-//! Nothing is verified here: the library does that. What it would let through is refused here.
+//! s3s verifies the signatures themselves. This module rejects the cases that s3s would let through.
 
 use super::normalize::dates;
 use crate::errors::{self, Rejection};
@@ -14,52 +14,52 @@ use time::format_description::BorrowedFormatItem;
 use time::macros::format_description;
 use time::{Duration, OffsetDateTime, UtcOffset};
 
-/// How far a request's clock may be off, seconds (as S3 has it).
+/// Maximum clock skew of a request, as in S3.
 pub const CLOCK_SKEW_MAX_SECONDS: u32 = 15 * 60;
-/// `20261123T071954Z`.
+/// ISO 8601 basic format, such as `20261123T071954Z`.
 const BASIC_DATE: &[BorrowedFormatItem<'_>] =
     format_description!("[year][month][day]T[hour][minute][second]Z");
 
-/// Where the SDKs put a request's date.
+/// The header in which SDKs send the request date.
 const AMZ_DATE: &str = "x-amz-date";
 
-/// The RDMA descriptor of NIXL's Dell engine. It steers a request like an `x-amz-*` header.
+/// The RDMA descriptor of NIXL's Dell engine. It affects the request like an `x-amz-*` header, so it must be signed.
 pub const RDMA_INFO: &str = "x-rdma-info";
 /// Maximum validity of a SigV4 presigned URL (the S3 limit).
 const EXPIRES_MAX_SECONDS: i64 = 7 * 24 * 60 * 60;
-/// The region that clients sign for while they do not know the right one.
+/// The region that clients sign for until they have discovered the real one.
 const DEFAULT_REGION: &str = "us-east-1";
 
-/// Parameters of presigned URLs.
+/// Query parameters that identify presigned URLs.
 const PRESIGNED_V4: [&str; 3] = ["X-Amz-Signature", "X-Amz-Algorithm", "X-Amz-Credential"];
 const PRESIGNED_V2: [&str; 2] = ["Signature", "AWSAccessKeyId"];
 
-/// Where signatures of version 2 are taken.
+/// Where SigV2 signatures are accepted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum SigV2 {
-    /// Nowhere.
+    /// SigV2 is rejected.
     Off,
-    /// In presigned URLs and forms, since that is how boto3 presigns by default for endpoints other than Amazon's.
+    /// Accepted in presigned URLs and POST forms, because boto3 presigns with SigV2 by default for non-AWS endpoints.
     #[default]
     Presigned,
-    /// In headers as well.
+    /// Also accepted in the `Authorization` header.
     On,
 }
 
-/// What requests are measured by.
+/// Settings against which requests are validated.
 #[derive(Debug, Clone)]
 pub struct RequestRules {
     /// The region that signatures must name.
     pub region: String,
-    /// Where signatures of version 2 are taken.
+    /// Where SigV2 signatures are accepted.
     pub sigv2: SigV2,
-    /// The domain below which a bucket's name may stand in `Host`.
+    /// The domain for virtual-hosted-style buckets.
     pub domain: Option<String>,
-    /// Whether they come over TLS.
+    /// Whether requests arrive over TLS.
     pub is_tls: bool,
 }
 
-/// How a request proves who sent it.
+/// How a request is signed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SignatureKind {
     /// `Authorization: AWS4-HMAC-SHA256 …`.
@@ -70,31 +70,31 @@ pub enum SignatureKind {
     PresignedV2,
     /// `Authorization: AWS …`.
     HeaderV2,
-    /// A signed policy in a form.
+    /// A signed policy in a POST form.
     Form,
-    /// None: it may do what everybody may.
+    /// Unsigned: the request has only public permissions.
     Anonymous,
 }
 
-/// The parts of an `Authorization` header of version 4.
+/// The fields of a SigV4 `Authorization` header.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HeaderV4 {
     /// `date/region/service/aws4_request`.
     pub scope: String,
-    /// Lower-case.
+    /// Header names, in lower case.
     pub signed_headers: Vec<String>,
-    /// Hexadecimal.
+    /// The signature, in hex.
     pub signature: String,
 }
 
-/// Whether a request without a body says who sent it; not whether that is true.
+/// Returns whether the headers or query carry a signature. Does not verify it.
 pub fn is_signed(headers: &HeaderMap, uri: &Uri) -> bool {
     let query = Query::parse(uri.query());
     headers.contains_key(header::AUTHORIZATION)
         || query.is_some_and(|query| query.has_any(&PRESIGNED_V4) || query.has_any(&PRESIGNED_V2))
 }
 
-/// The access key that a request without a body says it was signed with; not whether that is true.
+/// Returns the access key claimed in the headers or query. Does not verify it.
 pub fn signed_by(parts: &Parts, query: &Query) -> Option<String> {
     let authorization = parts.headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok());
     let of_v4 = |credential: &str| Some(split_credential(credential)?.0.to_owned());
@@ -110,7 +110,7 @@ pub fn signed_by(parts: &Parts, query: &Query) -> Option<String> {
     }
 }
 
-/// How the request proves who sent it, and that nothing that steers it was left unsigned.
+/// Determines how the request is signed, and checks that every header that affects it is covered.
 pub fn signature_kind(
     parts: &Parts,
     query: &Query,
@@ -188,7 +188,7 @@ fn admit_v2(parts: &Parts, query: &Query, is_enabled: bool, setting: &str) -> Re
     reject_duplicate_parameters(query)
 }
 
-/// GetBucketLocation and ListBuckets, by which clients discover the region.
+/// Matches GetBucketLocation and ListBuckets, which clients use to discover the region.
 fn is_region_discovery(parts: &Parts, query: &Query) -> bool {
     let lists_buckets = || parts.uri.path() == "/" && !query.has_any(&["list-type", "delimiter", "marker"]);
     parts.method == Method::GET && (query.has("location") || lists_buckets())
@@ -222,7 +222,7 @@ fn presigned(parts: &Parts, query: &Query, rules: &RequestRules) -> Result<Signa
     Ok(SignatureKind::PresignedV4)
 }
 
-/// The access key (which may contain slashes) and the four parts of the scope.
+/// Splits a credential into the access key, which may contain slashes, and the four-part scope.
 fn split_credential(credential: &str) -> Option<(&str, &str)> {
     let slash = credential.rmatch_indices('/').nth(3)?.0;
     let (key, scope) = credential.split_at(slash);
@@ -230,7 +230,7 @@ fn split_credential(credential: &str) -> Option<(&str, &str)> {
     (!key.is_empty() && scope.ends_with("/aws4_request")).then_some((key, scope))
 }
 
-/// Signatures of version 2 cover one value of a name only, and its readers may take another.
+/// SigV2 covers only one value per parameter, and later code might read a different one.
 fn reject_duplicate_parameters(query: &Query) -> Result<(), Rejection> {
     if query.has_duplicates() {
         let text = "A parameter appears more than once in the query of a request signed with SigV2.";
@@ -239,7 +239,7 @@ fn reject_duplicate_parameters(query: &Query) -> Result<(), Rejection> {
     Ok(())
 }
 
-/// The date that a signature of version 2 in a header covers is not far from now.
+/// Checks that the date of a SigV2 header signature is within the allowed clock skew.
 fn check_clock_skew(headers: &HeaderMap, now: OffsetDateTime) -> Result<(), Rejection> {
     let text = headers.get(AMZ_DATE).or_else(|| headers.get(header::DATE));
     let text = text.and_then(|value| value.to_str().ok()).unwrap_or_default();
@@ -254,13 +254,13 @@ fn check_clock_skew(headers: &HeaderMap, now: OffsetDateTime) -> Result<(), Reje
     Ok(())
 }
 
-/// Puts the date of `Date` where the library looks for it. Signatures of version 4 cover the date in any case, wherever it stands.
+/// Copies `Date` to `x-amz-date`, where s3s expects it. SigV4 always covers the date, whichever header carries it.
 pub fn copy_date_header(headers: &mut HeaderMap, signature: &SignatureKind) {
     if !matches!(signature, SignatureKind::Header(_)) || headers.contains_key(AMZ_DATE) {
         return;
     }
     let date = headers.get(header::DATE).and_then(|value| dates::parse(value.to_str().ok()?));
-    // One at the end of the calendar may be beyond it in UTC.
+    // A date at the end of the supported range may overflow when converted to UTC.
     let timestamp = date.and_then(|date| date.checked_to_offset(UtcOffset::UTC)?.format(BASIC_DATE).ok());
     if let Some(timestamp) = timestamp.and_then(|timestamp| HeaderValue::from_str(&timestamp).ok()) {
         headers.insert(AMZ_DATE, timestamp);
@@ -307,10 +307,9 @@ fn check_scope(
     }
 }
 
-/// Every `x-amz-*` header is signed, and so is `host`. `x-amz-content-sha256` is part of what is signed in any case, and
-/// can only bind the body further where it is not.
+/// Checks that `host` and every `x-amz-*` header are signed. `x-amz-content-sha256` is exempt: either the signature covers it implicitly, or it only adds a check on the body.
 fn check_all_signed(headers: &HeaderMap, signed: &[String]) -> Result<(), Rejection> {
-    // There may be thousands of each.
+    // Use a set, because there may be thousands of headers and signed names.
     let signed: HashSet<&str> = signed.iter().map(String::as_str).collect();
     let is_signed = |name: &str| signed.contains(name);
     let unsigned_header = headers
@@ -329,7 +328,7 @@ fn check_all_signed(headers: &HeaderMap, signed: &[String]) -> Result<(), Reject
     Ok(())
 }
 
-/// A field of an `Authorization` header of version 4.
+/// Returns a field of a SigV4 `Authorization` header.
 fn field<'a>(authorization: &'a str, name: &str) -> Option<&'a str> {
     let fields = authorization.strip_prefix("AWS4-HMAC-SHA256")?;
     let field = fields.split([',', ' ', '\t']).find_map(|field| field.strip_prefix(name));
@@ -350,17 +349,17 @@ fn parse_authorization(text: &str) -> Option<HeaderV4> {
     })
 }
 
-/// Whether it is a browser's form. What the library might take for one, and we do not, is refused.
+/// Returns whether the request is a browser POST form. Rejects requests that s3s might treat as a form but the gateway would not.
 fn is_form(parts: &Parts, query: &Query) -> Result<bool, Rejection> {
     let content_type = parts.headers.get(header::CONTENT_TYPE);
-    // As the library reads it: a parameter may have letters that are not ASCII.
+    // Parse as s3s does: a media type parameter may contain non-ASCII characters.
     let content_type = content_type.and_then(|value| std::str::from_utf8(value.as_bytes()).ok());
     let media_type = content_type.and_then(|value| value.split(';').next()).unwrap_or_default();
     let media_type = media_type.trim().to_ascii_lowercase();
     if parts.method != Method::POST || !media_type.starts_with("multipart/") {
         return Ok(false);
     }
-    // The library looks no further than a plus sign.
+    // s3s ignores everything after a plus sign.
     let looks_like_form = media_type.split('+').next() == Some("multipart/form-data");
     if query.has("uploads") && !looks_like_form {
         return Ok(false);
@@ -529,7 +528,7 @@ mod tests {
             let rejected = rejection_code(&post(kind, "/b", &[("authorization", &v4)]), SigV2::On);
             assert_eq!(rejected, "InvalidRequest", "{kind}");
         }
-        // An upload in parts says there what its object will be.
+        // In CreateMultipartUpload, `Content-Type` describes the future object.
         let upload =
             |kind: &str| admit(&mut post(kind, "/b/k?uploads", &[("authorization", &v4)]), &rules(SigV2::On));
         assert!(matches!(

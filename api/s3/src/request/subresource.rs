@@ -66,7 +66,7 @@ pub fn reject_unknown_subresource(operation: &str, query: Option<&str>) -> Resul
     };
     let is_rejected = |(name, value): &(&str, &str)| match selectors {
         _ if is_rdma_descriptor(name) => true,
-        // A read harms nothing, and applications add parameters such as `session=17` to URLs.
+        // Be lenient for reads: they are harmless, and applications add parameters such as `session=17` to URLs.
         None => value.is_empty() && SUBRESOURCES.contains(name),
         Some(_) if *name == "versionId" && operation == "DeleteObject" => false,
         Some(selectors) => {

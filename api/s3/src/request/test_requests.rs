@@ -1,4 +1,4 @@
-//! Requests that tests of the guards make by hand.
+//! Hand-built requests for the tests of request validation.
 
 use super::guard::admit;
 use super::signature::{RequestRules, SigV2};

@@ -1,7 +1,6 @@
-//! Headers and XML elements that ask for a feature which the gateway lacks.
+//! Rejects headers and XML elements that request an unsupported feature.
 //!
-//! s3s skips what it does not know, so without these tables such a request would succeed without the protection that it asked for.
-//! `gateway/tests/s3_model.py` checks them against botocore's model of S3.
+//! s3s skips what it does not know, so without these tables such a request would succeed without the protection that it requested. `gateway/tests/s3_model.py` checks the tables against botocore's model of S3.
 
 use crate::errors::{Rejection, not_implemented};
 use hyper::header::{IF_NONE_MATCH, IF_UNMODIFIED_SINCE};
@@ -9,7 +8,7 @@ use hyper::{HeaderMap, Method};
 use tenfour_ops::attributes::{LEGAL_HOLD, LOCK_MODE, LOCK_UNTIL};
 use tenfour_ops::encryption::request_headers::{BUCKET_KEY, CONTEXT, KEY_ID, OBJECT_KEY_HEADERS};
 
-/// A header or element, the value (if any) with which it asks for nothing, and the feature that other values ask for.
+/// A header or element name, its no-op value if any, and the feature that other values request.
 type Feature = (&'static str, Option<&'static str>, &'static str);
 
 const EVENT_HOLD: &str = "An Object Lock event hold";
@@ -48,14 +47,14 @@ const FAMILIES: [(&str, &[&str]); 3] = [
     ),
 ];
 
-/// `None` if the table does not list `name`.
+/// Checks a name and value against `table`. Returns `None` if the table does not list `name`.
 fn look_up(table: &[Feature], name: &str, value: &[u8]) -> Option<Result<(), Rejection>> {
     let (_, neutral, feature) = table.iter().find(|(known, ..)| *known == name)?;
     let is_neutral = neutral.is_some_and(|neutral| neutral.as_bytes() == value);
     Some(if is_neutral { Ok(()) } else { Err(not_implemented(feature)) })
 }
 
-/// Rejects headers that ask for a missing feature.
+/// Rejects headers that request an unsupported feature.
 pub fn check_headers(headers: &HeaderMap) -> Result<(), Rejection> {
     for (name, value) in headers {
         let name = name.as_str();
@@ -77,7 +76,7 @@ fn is_foreign_copy_source(name: &str) -> bool {
     name == "x-copy-from" || name.ends_with("-copy-source") && !name.starts_with("x-amz-")
 }
 
-/// Rejects an XML element that asks for a missing feature.
+/// Rejects an XML element that requests an unsupported feature.
 pub fn check_element(name: &str, text: &str) -> Result<(), Rejection> {
     look_up(&ELEMENTS, name, text.trim().as_bytes()).unwrap_or(Ok(()))
 }

@@ -1,5 +1,4 @@
-//! Copies that take long are answered before they are done, as S3 does it: 200, and a body that is kept alive by spaces until it has the
-//! result or the error. A client that hears nothing would give up, and the copy with it.
+//! Early responses for slow copies, as in S3: sends 200, and keeps the body alive with spaces until the result or error is known. Otherwise the client would time out, which would cancel the copy.
 
 use super::xml::{DECLARATION, EarlyResponse};
 use bytes::Bytes;
@@ -14,13 +13,12 @@ use std::time::Duration;
 use tokio::time::timeout;
 use tracing::warn;
 
-/// A copy that is done or refused within this time is answered with its own status: longer than one waits for its turn, and shorter than
-/// clients wait for an answer.
+/// A copy that finishes within this time gets its real status code. Longer than a copy waits in the queue, and shorter than client timeouts.
 pub const EARLY_RESPONSE_AFTER: Duration = Duration::from_secs(20);
-/// Time between two spaces.
+/// Interval between keep-alive spaces.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The answer to a copy, or the beginning of one.
+/// Returns the copy's response if it is ready within `early_after`, and otherwise a streaming 200 response.
 pub async fn answer<F>(early_after: Duration, copying: F) -> Result<HttpResponse, HttpError>
 where
     F: Future<Output = Result<HttpResponse, HttpError>> + Send + 'static,
@@ -44,7 +42,7 @@ where
     Ok(response)
 }
 
-/// The body of an answer whose status can no longer be sent.
+/// Returns the body of a response whose status can no longer be sent.
 fn late_body(response: &HttpResponse) -> Bytes {
     let body = response.body().bytes().unwrap_or_default();
     if !response.status().is_success() {
@@ -66,7 +64,7 @@ mod tests {
     use tenfour_ops::OpError;
     use tokio::sync::{Mutex, oneshot};
 
-    /// Copies when it is told to.
+    /// A mock whose copy completes when the test sends its outcome.
     struct SlowCopy(Mutex<oneshot::Receiver<S3Result<()>>>);
 
     #[async_trait::async_trait]

@@ -20,7 +20,7 @@ const MESSAGES: [(&str, &str); 2] = [
     ("MalformedXML", "The XML is not valid for this request: an element is missing, duplicated or unknown."),
 ];
 
-/// What an error response repeats of its request.
+/// The request details that an error response echoes.
 pub struct RequestSummary<'a> {
     id: &'a str,
     uri: Uri,
@@ -30,7 +30,7 @@ pub struct RequestSummary<'a> {
 }
 
 impl<'a> RequestSummary<'a> {
-    /// Parses nothing, since most requests succeed.
+    /// Defers all parsing, since most requests succeed.
     pub fn new(parts: &Parts, id: &'a str, domain: Option<&'a str>) -> Self {
         let (uri, host) = (parts.uri.clone(), parts.headers.get(HOST).cloned());
         Self { id, uri, host, domain, is_copy: parts.headers.contains_key("x-amz-copy-source") }
@@ -38,7 +38,7 @@ impl<'a> RequestSummary<'a> {
 
     fn fields(&self, code: &str) -> Vec<(&'static str, Option<String>)> {
         let headers: HeaderMap = self.host.iter().map(|host| (HOST, host.clone())).collect();
-        // What is missing may be the source of the copy, which the path does not name.
+        // The missing resource may be the copy source, which the path does not name.
         let is_ambiguous = self.is_copy && matches!(code, "NoSuchBucket" | "NoSuchKey" | "NoSuchVersion");
         let (bucket, key) =
             host::bucket_and_path(&headers, &self.uri, self.domain).filter(|_| !is_ambiguous).unzip();
@@ -66,7 +66,7 @@ pub fn explain(response: &mut HttpResponse, request: &RequestSummary<'_>) {
         start.split_once("<Code>").and_then(|(_, rest)| rest.split_once('<')).map_or("", |(code, _)| code);
     let header = |name: &str| response.headers().get(name).and_then(|value| value.to_str().ok());
     let message = MESSAGES.iter().find(|(known, _)| *known == code && !start.contains("<Message>"));
-    // Clients sign again for `Region`. AWS's CRT starts every read with a range, and learns from `ActualObjectSize` that an object is empty.
+    // Clients re-sign for `Region`. AWS's CRT starts every read with a range, and learns from `ActualObjectSize` that an object is empty.
     let size = header(CONTENT_RANGE.as_str()).and_then(|range| range.strip_prefix("bytes */"));
     let extra_fields =
         [("Message", message.map(|(_, text)| *text)), ("Region", header(REGION)), ("ActualObjectSize", size)];

@@ -1,4 +1,4 @@
-//! Headers of answers: what is known of an object, and what carried its bytes.
+//! Response headers: object metadata, and the transports that carried the data.
 
 use crate::body::expected::to_header_value;
 use crate::encoded_words;
@@ -13,14 +13,13 @@ use tenfour_ops::headers::USER_PREFIX;
 use tenfour_ops::transport::Transports;
 use tenfour_types::{Attributes, Manifest, VersionId};
 
-/// The type of an object whose creator named none.
+/// Content type of an object that was stored without one.
 const DEFAULT_TYPE: &str = "binary/octet-stream";
 
-/// Says by which door a request came, and what carried the shards that it moved: `http` or `http; fabric=shm,tcp`; `http+verbs` when its
-/// body went by RDMA.
+/// Reports the request's front end and the transports that carried its shards: `http`, `http; fabric=shm,tcp`, or `http+verbs` if the body was transferred by RDMA.
 pub const TRANSPORT: HeaderName = HeaderName::from_static("x-tenfour-transport");
 
-/// The header for shards that went by these transports; a request that moved none has the door's name alone.
+/// Returns the transport header for an HTTP request. The map is empty if no shards were transferred.
 pub fn transport(transports: Transports) -> HeaderMap {
     let mut headers = HeaderMap::new();
     if let Some(value) = transport_value(transports) {
@@ -29,45 +28,42 @@ pub fn transport(transports: Transports) -> HeaderMap {
     headers
 }
 
-/// The header's value for a body that something else than HTTP carried: `http+verbs`, or `http+verbs; fabric=shm`.
+/// Returns the header value for a body that was not transferred over HTTP, such as `http+verbs` or `http+verbs; fabric=shm`.
 pub fn transport_over(front_end: &'static str, transports: Transports) -> HeaderValue {
     let text = (!transports.is_empty()).then(|| format!("{front_end}; fabric={transports}"));
     let value = text.and_then(|text| HeaderValue::from_str(&text).ok());
     value.unwrap_or(HeaderValue::from_static(front_end))
 }
 
-/// As in [`transport`]; `None` when no shard was moved.
+/// Returns the value of the [`transport`] header, or `None` if no shards were transferred.
 pub fn transport_value(transports: Transports) -> Option<HeaderValue> {
     let text = (!transports.is_empty()).then(|| format!("http; fabric={transports}"))?;
     HeaderValue::from_str(&text).ok()
 }
 
-/// Marks the answer to a HEAD with a range: the library has no place for its status.
+/// Marks the response to a ranged HEAD, because s3s has no way to set its 206 status.
 #[derive(Clone, Copy)]
 pub struct PartialContent;
 
-/// What a GET or HEAD is answered with.
+/// The inputs for the response headers of a GET or HEAD.
 pub struct ObjectResponse<'a> {
-    /// The object.
     pub manifest: &'a Manifest,
-    /// What belongs to it beside that.
     pub attributes: &'a Attributes,
-    /// What clients call the version, where it has an id.
+    /// The version id, in a versioned bucket.
     pub version_id: Option<VersionId>,
-    /// Number of parts, where it is asked for.
+    /// The number of parts, if requested.
     pub parts: Option<u32>,
-    /// The range, when it is not the whole object.
+    /// The range, unless the whole object is returned.
     pub range: Option<(u64, u64)>,
-    /// Whether checksums are asked for.
+    /// Whether the client requested checksums.
     pub checksums: bool,
-    /// Standard headers that the request replaces (`response-…`), and by what.
+    /// Header overrides from the `response-…` query parameters.
     pub overrides: &'a [(&'static str, String)],
-    /// The key that the client sent for it (SSE-C).
+    /// The client's SSE-C key.
     pub customer: Option<&'a CustomerKey>,
 }
 
 impl ObjectResponse<'_> {
-    /// The headers.
     pub fn headers(&self) -> HeaderMap {
         let manifest = self.manifest;
         let is_replaced = |name: &str| self.overrides.iter().any(|(known, _)| *known == name);
@@ -87,7 +83,7 @@ impl ObjectResponse<'_> {
         }
         let others = manifest.headers.0.iter().filter(|(name, _)| name != "content-type");
         for (name, value) in others.filter(|(name, _)| !is_replaced(name)) {
-            // S3 answers only metadata so: browsers would not find the file's name in such a Content-Disposition.
+            // S3 uses encoded words only for user metadata. Browsers could not read the file name from an encoded Content-Disposition.
             let is_metadata = name.starts_with(USER_PREFIX);
             put(name, &if is_metadata { encoded_words::encode(value) } else { value.into() });
         }

@@ -1,4 +1,4 @@
-//! What answers carry: headers, and the bodies that the S3 library does not write as S3 does.
+//! Response post-processing: headers, and the bodies that s3s writes differently from S3.
 
 pub(crate) mod early;
 mod explain;
@@ -11,7 +11,7 @@ use headers::PartialContent;
 use hyper::StatusCode;
 use s3s::{Body, HttpResponse};
 
-/// Makes an answer of the library one of S3.
+/// Adjusts a response from s3s to match S3.
 pub fn complete(response: &mut HttpResponse, request: &RequestSummary<'_>) {
     posted::apply_success_action(response);
     explain::explain(response, request);

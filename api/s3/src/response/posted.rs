@@ -1,4 +1,4 @@
-//! The response to a browser form, as its `success_action_*` fields ask for it.
+//! Builds the response to a POST form upload, according to its `success_action_*` fields.
 
 use super::xml::DECLARATION;
 use crate::query::percent_encode;
@@ -8,16 +8,14 @@ use s3s::dto::PostResponse;
 use s3s::xml::{Serialize as _, Serializer};
 use s3s::{Body, HttpResponse};
 
-/// An object that a form stored.
+/// An object stored by a POST form.
 #[derive(Debug, Clone)]
 pub struct PostedObject {
     /// The URL that the form was sent to.
     pub url: String,
-    /// The object's bucket.
     pub bucket: String,
-    /// The object's key.
     pub key: String,
-    /// With its quotes.
+    /// The ETag, including its quotes.
     pub etag: String,
     /// `success_action_redirect`.
     pub redirect: Option<String>,

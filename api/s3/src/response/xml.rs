@@ -1,8 +1,6 @@
-//! Writes the XML of answers so that their readers get what was meant.
+//! Post-processes response XML so that clients parse it correctly.
 //!
-//! The S3 library escapes what is markup, and leaves all other characters as they are: also those that XML 1.0 excludes, and those that its
-//! readers change (a carriage return becomes a line feed). They are written as references here, as S3 does it: readers of XML 1.1 and lenient ones take
-//! them, and strict ones refuse the document instead of reading another key. A client that asks for `encoding-type=url` gets none of them.
+//! s3s escapes only markup. It leaves characters that XML 1.0 excludes, and those that parsers alter (a carriage return becomes a line feed). Like S3, this module writes them as character references: XML 1.1 and lenient parsers accept those, and strict parsers reject the document rather than read a different key. With `encoding-type=url`, such characters do not occur.
 
 use bytes::Bytes;
 use http_body_util::BodyExt as _;
@@ -11,31 +9,30 @@ use s3s::{Body, HttpResponse};
 use std::ops::Range;
 use std::sync::Arc;
 
-/// Whether XML 1.0 has such a character.
+/// Returns whether XML 1.0 allows the character.
 fn is_xml_char(character: char) -> bool {
     matches!(character, '\t' | '\n' | '\r' | ' '..='\u{fffd}' | '\u{10000}'..)
 }
 
-/// Whether readers would change it, or refuse the document.
+/// Returns whether a parser would alter or reject the raw character.
 fn needs_reference(character: char) -> bool {
     !is_xml_char(character)
         || character == '\u{2028}'
         || character.is_control() && !"\t\n".contains(character)
 }
 
-/// A name for an answer that only repeats what the request had: none where it would keep strict readers from the rest of the answer.
+/// Returns `name` for echoing in a response, or `None` if it would make strict parsers reject the whole response.
 pub fn echoable(name: &str) -> Option<String> {
     name.chars().all(is_xml_char).then(|| name.to_owned())
 }
 
-/// Whether it has none but the visible characters of ASCII, spaces, tabs and line feeds, as most documents do. Long listings are read in pieces, each of
-/// which the compiler looks at with vector instructions.
+/// Returns whether `xml` has only printable ASCII, tabs and line feeds, as most documents do. Scans in chunks so that the compiler can vectorise the loop for long listings.
 fn is_plain(xml: &[u8]) -> bool {
     let is_plain = |byte: u8| matches!(byte, b' '..=b'~') | (byte == b'\n') | (byte == b'\t');
     xml.chunks(128).all(|chunk| chunk.iter().fold(true, |plain, byte| plain & is_plain(*byte)))
 }
 
-/// The library's XML, with references where readers need them.
+/// Replaces the characters that parsers would alter or reject with character references.
 pub fn escape_references(xml: Bytes) -> Bytes {
     if is_plain(&xml) {
         return xml;
@@ -55,7 +52,7 @@ pub fn escape_references(xml: Bytes) -> Bytes {
     written.into()
 }
 
-/// Goes over an answer of the library. The bytes of an object may be XML too: they come as a stream, and stay as they are.
+/// Post-processes an XML response from s3s. Object data may be XML too, but it is streamed and left unchanged.
 pub fn answer(response: &mut HttpResponse) {
     if response.headers().get(CONTENT_TYPE).is_none_or(|kind| kind != "application/xml") {
         return;
@@ -86,13 +83,13 @@ pub fn answer(response: &mut HttpResponse) {
 /// An element that s3s does not know, to be added to a response.
 #[derive(Clone)]
 pub struct Insertion {
-    /// The tag that follows it.
+    /// The tag before which it is inserted.
     pub before: &'static str,
-    /// The element.
+    /// The serialised element.
     pub xml: String,
 }
 
-/// Marks an answer whose ETag stands without quotes, as that of `GetObjectAttributes` does in S3.
+/// Marks a response whose ETag must be unquoted, as in S3's `GetObjectAttributes`.
 #[derive(Clone, Copy)]
 pub struct BareETag;
 
@@ -101,8 +98,7 @@ fn bare_etag(xml: Bytes) -> Bytes {
     text.replacen("<ETag>\"", "<ETag>", 1).replacen("\"</ETag>", "</ETag>", 1).into()
 }
 
-/// Says of each version in a listing whether it is a delete marker. The library writes all markers first, and S3 all in one order, by which
-/// clients find what was there at some time.
+/// For each entry of a version listing, whether it is a delete marker. s3s writes all markers first, whereas S3 interleaves them, and clients rely on that order to find the version at a given time.
 #[derive(Clone)]
 pub struct VersionOrder(pub Arc<[bool]>);
 
@@ -119,7 +115,7 @@ fn interleave_versions(xml: Bytes, are_markers: &[bool]) -> Bytes {
         let next = if *is_marker { markers.next() } else { versions.next() };
         written.push_str(next.and_then(|span| text.get(span)).unwrap_or_default());
     }
-    // What stood between them and after them follows.
+    // Append whatever was between and after those elements.
     let mut rest = first;
     for span in positions {
         written.push_str(text.get(rest..span.start).unwrap_or_default());
@@ -129,21 +125,21 @@ fn interleave_versions(xml: Bytes, are_markers: &[bool]) -> Bytes {
     written.into()
 }
 
-/// Where the elements of a name are; none is within another.
+/// Returns the byte ranges of all elements with this name, which must not be nested.
 fn elements(text: &str, name: &str) -> Vec<Range<usize>> {
     let (begin, end) = (format!("<{name}>"), format!("</{name}>"));
     let ends = text.match_indices(&end).map(|(at, _)| at + end.len());
     text.match_indices(&begin).map(|(at, _)| at).zip(ends).map(|(start, end)| start..end).collect()
 }
 
-/// What the library's XML begins with.
+/// The XML declaration that s3s writes.
 pub const DECLARATION: &[u8] = b"<?xml version=\"1.0\" encoding=\"UTF-8\"?>";
 
-/// Marks an answer whose body begins before its outcome is known.
+/// Marks a response whose body starts before the outcome is known.
 #[derive(Clone, Copy)]
 pub struct EarlyResponse;
 
-/// An error in a body that has begun already gets an XML declaration of its own from the library, which makes the whole malformed.
+/// Removes the second XML declaration that s3s writes for an error in an early response, which would make the document malformed.
 pub fn remove_second_declaration(response: &mut HttpResponse) {
     if response.extensions_mut().remove::<EarlyResponse>().is_none() {
         return;
@@ -217,7 +213,7 @@ mod tests {
         assert!(response.body().bytes().is_none());
     }
 
-    /// Completes no upload, and says so late.
+    /// A mock whose CompleteMultipartUpload fails after the response has started.
     struct LateFailure;
 
     #[async_trait::async_trait]

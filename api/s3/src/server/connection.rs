@@ -1,8 +1,6 @@
-//! The listening socket, its connections and their end.
+//! The S3 server's accept loop, connection handling and shutdown.
 //!
-//! HTTP/1.1 with keep-alive. A connection beyond the limit waits until an idle one has ended for it ([`super::connection_limiter`]). A stop lets requests
-//! finish, for a bounded time. When an answer was sent before the request's body was read, the connection is closed only after the
-//! client had time to read the answer: closing at once would reset it.
+//! Connections use HTTP/1.1 with keep-alive. A connection over the limit waits until an idle one is evicted ([`super::connection_limiter`]). Shutdown lets requests finish, for a bounded time. If a response was sent before the request body was read, the connection lingers so that the client can read it; closing at once would reset the connection.
 
 use super::connection_limiter::{ConnectionLimiter, ConnectionPermit, ResponseBody};
 use super::handler::Handler;
@@ -35,18 +33,18 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
 use tracing::{debug, warn};
 
-/// A request's headers must have come within this time; so long may a connection be idle, too.
+/// Timeout for reading a request's headers. Also the idle timeout of a connection.
 const HEADER_READ_TIMEOUT: Duration = Duration::from_secs(60);
-/// Most bytes that are read from a socket before they are handed on; so large may a request's headers be.
+/// Maximum size of the socket read buffer, which also limits the size of a request's headers.
 const READ_BUFFER_BYTES_MAX: usize = 64 << 10;
-/// Most headers of a request: as many as an object keeps with names of three letters. There is room for all of them each time that some are read.
+/// Maximum number of request headers: as many as an object can store with three-letter names. Space for all of them is reserved on every parse.
 const HEADERS_MAX: usize = 512;
-/// Whoever has waited for a connection for so long gets that of a client that has paused in the middle of its answer.
+/// After a new connection has waited this long, a client that paused while reading its response is disconnected.
 const SHORTAGE_AFTER: Duration = Duration::from_secs(2);
-/// And so does the next one after so long: those who come are often many.
+/// The shorter wait that applies directly after a shortage, since new connections often come in bursts.
 const REPEAT_SHORTAGE_AFTER: Duration = Duration::from_millis(200);
 
-/// A socket that listens for S3 clients.
+/// The S3 HTTP server.
 pub struct Server {
     socket: ListenSocket,
     handler: Arc<Handler>,
@@ -54,10 +52,10 @@ pub struct Server {
     config: HttpConfig,
 }
 
-/// Connections that were accepted before the stop, or after it, and what they may do.
+/// The connections accepted before shutdown started, or those accepted during it.
 struct ConnectionSet {
     connections: JoinSet<()>,
-    /// Whether a connection may have more than one request.
+    /// Whether a connection may serve more than one request.
     keep_alive: bool,
     stop: watch::Sender<bool>,
 }
@@ -67,7 +65,7 @@ impl ConnectionSet {
         Self { connections: JoinSet::new(), keep_alive, stop: watch::Sender::new(false) }
     }
 
-    /// Ends what is idle, and waits until the requests that run are finished.
+    /// Closes idle connections, and waits for requests in progress to finish.
     async fn finish(&mut self) {
         self.stop.send_replace(true);
         while self.connections.join_next().await.is_some() {}
@@ -75,7 +73,7 @@ impl ConnectionSet {
 }
 
 impl Server {
-    /// Listens; nobody is answered before [`Server::run`].
+    /// Binds the listening socket. No requests are served until [`Server::run`].
     pub async fn bind(
         backend: Arc<dyn Backend>,
         config: HttpConfig,
@@ -84,7 +82,7 @@ impl Server {
         Self::with_socket(ListenSocket::bind(&config).await?, backend, config, routes)
     }
 
-    /// The same, with a socket that listens already.
+    /// Creates a server on a socket that is already listening.
     pub fn with_socket(
         socket: ListenSocket,
         backend: Arc<dyn Backend>,
@@ -95,23 +93,21 @@ impl Server {
         Ok(Self { socket, handler, shortage: Shortage::default(), config })
     }
 
-    /// What serves bodies that go by RDMA; also later.
+    /// Returns the service that transfers bodies by RDMA. The handle stays valid while the server runs.
     pub fn tokens(&self) -> Arc<TokenService> {
         self.handler.tokens().clone()
     }
 
-    /// Felt while somebody has waited for a connection for long.
+    /// Returns the signal that is active while a new connection has waited too long for a permit.
     pub fn shortage(&self) -> Shortage {
         self.shortage.clone()
     }
 
-    /// Where it listens.
     pub fn local_addr(&self) -> SocketAddr {
         self.socket.local_addr()
     }
 
-    /// Answers until `shutdown` resolves, and then lets the requests that run finish. Connections are refused last: whoever comes meanwhile has
-    /// one request.
+    /// Serves until `shutdown` resolves, and then lets requests in progress finish. The listener closes last; connections accepted in the meantime may send one request.
     pub fn run(self, shutdown: impl Future<Output = ()> + Send + 'static) -> BoxFuture<'static, ()> {
         self.run_boxed(Box::pin(shutdown))
     }
@@ -144,7 +140,7 @@ impl Server {
         }
     }
 
-    /// Accepts connections and serves them, until `until` resolves.
+    /// Accepts and serves connections until `until` resolves.
     async fn accept(
         &self,
         limiter: &Arc<ConnectionLimiter>,
@@ -179,7 +175,7 @@ impl Server {
                         let (handler, mut stopped) = (handler.clone(), connection_set.stop.subscribe());
                         connection_set.connections.spawn(async move {
                             let handshake = tokio::select! {
-                                // A request that has come is answered.
+                                // Prefer serving a request that has already arrived over stopping.
                                 biased;
                                 handshake = maybe_tls(stream, tls) => handshake,
                                 _ = stopped.wait_for(|&stop| stop) => return,
@@ -235,7 +231,7 @@ async fn serve(
         .max_headers(HEADERS_MAX)
         .serve_connection(TokioIo::new(socket), service);
     let ended = tokio::select! {
-        // A request that has come is seen first, and answered.
+        // Poll the connection first, so that a request that has already arrived is served.
         biased;
         ended = poll_fn(|context| connection.poll_without_shutdown(context)) => Some(ended),
         _ = stopped.wait_for(|&stop| stop) => None,
@@ -257,12 +253,12 @@ async fn serve(
             () = permit.evicted() => {}
         }
     }
-    // Whoever it was asked for need not wait until the client has seen it.
+    // Release the permit before lingering, so that a waiting connection is not delayed.
     drop(permit);
     lingering.await;
 }
 
-/// Lets a request that runs finish, and sends all of its answer: `poll_without_shutdown` would drop what is still to be written of a last one.
+/// Finishes the request in progress, and sends its whole response. `poll_without_shutdown` would drop the unwritten part of the last response.
 async fn finish<S>(connection: &mut http1::Connection<TokioIo<Socket>, S>) -> hyper::Result<()>
 where
     S: Service<Request<Incoming>, Response = Response<ResponseBody>, Error = HttpError>,
@@ -282,7 +278,7 @@ mod tests {
 
     #[tokio::test]
     async fn closing_connection_delivers_full_last_response() {
-        // More than the kernel takes at once.
+        // More than the socket buffers hold.
         const BYTES: usize = 32 << 20;
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();

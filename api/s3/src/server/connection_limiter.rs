@@ -1,5 +1,4 @@
-//! A bounded number of connections. When there are so many, idle ones end for those who come, longest idle first; when there are none, those
-//! whose client fell silent in the middle of what it sends.
+//! Limits the number of connections. At the limit, a new connection evicts the longest-idle one or, if none is idle, one whose client has stalled while sending a request.
 
 use super::tracker::RequestTracker;
 use crate::body::idle::{IdleConnections, IdleKey, IdleSenders};
@@ -15,35 +14,35 @@ use tenfour_types::Scaled;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout};
 
-/// When a connection that was asked to end has not by then, the next one is: it just got a request, or none was idle.
+/// Interval between eviction attempts. An attempt frees nothing if the connection has just received a request, or if none was idle.
 const EVICTION_INTERVAL: Duration = Duration::from_millis(100);
-/// A new connection counts as idle when it has had no request for so long.
+/// A new connection counts as idle only after this long without a request.
 const FIRST_REQUEST_GRACE: Duration = Duration::from_secs(1);
-/// A client may be silent for so long in the middle of a request, whoever waits: packets get lost, and are sent again.
+/// A client may stall mid-request for this long without being evicted, to allow for packet loss and retransmission.
 const IDLE_SENDER_GRACE: Duration = Duration::from_secs(5);
 
-/// Limits how many connections a server has at once.
+/// Limits a server's concurrent connections.
 pub struct ConnectionLimiter {
     free: Arc<Semaphore>,
-    /// Connections without a request.
+    /// Connections with no request in progress.
     idle: Mutex<IdleConnections>,
     idle_senders: Arc<IdleSenders>,
     first_request_grace: Duration,
 }
 
-/// The right to one connection, which is free for another when this is dropped.
+/// A permit for one connection, released on drop.
 pub struct ConnectionPermit {
     limiter: Arc<ConnectionLimiter>,
     evicted: Arc<Notify>,
-    /// Since when it is idle.
+    /// The connection's key in the idle set, while it is idle.
     idle: Mutex<Option<IdleKey>>,
     _permit: OwnedSemaphorePermit,
 }
 
-/// A connection that has a request.
+/// Marks a connection as busy until dropped.
 pub struct ActiveRequest(Arc<ConnectionPermit>);
 
-/// The body of its answer, dropped with its last byte.
+/// A response body that keeps its connection busy until the last byte is sent.
 pub struct ResponseBody {
     body: s3s::Body,
     tracker: Option<RequestTracker>,
@@ -51,7 +50,7 @@ pub struct ResponseBody {
 }
 
 impl ConnectionLimiter {
-    /// Allows this many connections, at least one.
+    /// Creates a limiter for `count` connections, with a minimum of one.
     pub fn new(count: usize) -> Arc<Self> {
         let free = Arc::new(Semaphore::new(count.clamp(1, Semaphore::MAX_PERMITS)));
         Arc::new(Self {
@@ -62,7 +61,7 @@ impl ConnectionLimiter {
         })
     }
 
-    /// For tests: whoever is idle or silent is so for long enough.
+    /// For tests: idle and stalled connections can be evicted at once.
     #[cfg(test)]
     pub fn without_grace(count: usize) -> Arc<Self> {
         let mut limiter = Self::new(count);
@@ -73,7 +72,7 @@ impl ConnectionLimiter {
         limiter
     }
 
-    /// Waits until one more connection is allowed.
+    /// Waits for a permit, evicting other connections if necessary.
     pub async fn acquire(self: &Arc<Self>) -> Arc<ConnectionPermit> {
         let semaphore_permit = loop {
             if let Ok(semaphore_permit) = self.free.clone().try_acquire_owned() {
@@ -102,17 +101,17 @@ impl ConnectionLimiter {
 }
 
 impl ConnectionPermit {
-    /// Resolves when another needs it more.
+    /// Resolves when this connection should close to free its permit.
     pub async fn evicted(&self) {
         self.evicted.notified().await;
     }
 
-    /// Receives the body of a request on this connection.
+    /// Creates a progress tracker for a request body on this connection.
     pub fn body_progress(&self) -> BodyProgress {
         BodyProgress::new(self.limiter.idle_senders.clone())
     }
 
-    /// A request came.
+    /// Marks the connection as busy.
     pub fn start_request(self: &Arc<Self>) -> ActiveRequest {
         self.leave_idle();
         ActiveRequest(self.clone())
@@ -132,7 +131,7 @@ impl ConnectionPermit {
 }
 
 impl ActiveRequest {
-    /// The connection is busy until this answer is sent.
+    /// Wraps a response body, so that the connection stays busy until it is sent.
     pub fn wrap_body(self, body: s3s::Body, tracker: Option<RequestTracker>) -> ResponseBody {
         ResponseBody { body, tracker, _active: self }
     }
@@ -213,7 +212,7 @@ mod tests {
         assert!(!is_evicted(&second).await && !is_evicted(&third).await, "nobody came");
         assert!(poll!(pin!(limiter.acquire())).is_pending());
         assert!(is_evicted(&third).await && !is_evicted(&second).await);
-        // It goes on, since it just got a request: the next one is asked.
+        // The evicted connection stays open, as if it had just received a request, so the next one is evicted.
         assert!(poll!(pin!(limiter.acquire())).is_pending());
         assert!(is_evicted(&second).await);
         assert!(poll!(pin!(limiter.acquire())).is_pending());

@@ -1,4 +1,4 @@
-//! One request: what monitors ask, our guards, the S3 library, and what every answer carries.
+//! Handles one HTTP request: health checks, validation, dispatch to s3s, and the common response headers.
 
 use super::library::{self, VerifyOnly, builder};
 use super::proxies::Proxies;
@@ -50,33 +50,33 @@ use tokio::sync::Notify;
 use tokio::time::timeout;
 use tracing::{debug, warn};
 
-/// Memory for the XML bodies of all unsigned requests, bytes. It is separate, so that they cannot starve authenticated users.
+/// Memory budget for the XML bodies of all unsigned requests. It is separate, so that they cannot starve authenticated users.
 const ANONYMOUS_DOCUMENTS_BYTES: u64 = 8 << 20;
-/// So large a part of all connections may send forms at once. For one more, the one that has been silent for longest has to go.
+/// One connection in this many may be receiving a POST form. Beyond that, the longest-stalled form sender is evicted.
 const FORM_CONNECTIONS_DIVISOR: usize = 8;
-/// Memory for all other bodies at once that are not objects' bytes, bytes.
+/// Memory budget for all other request bodies, except object data.
 const DOCUMENTS_BYTES: u64 = 32 << 20;
 
-/// The last logs of buckets are stored within this, or not at all.
+/// Timeout for storing the remaining bucket access logs at shutdown.
 const FINAL_LOG_FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 
 const REQUEST_ID: HeaderName = HeaderName::from_static("x-amz-request-id");
 const HOST_ID: HeaderName = HeaderName::from_static("x-amz-id-2");
 const SERVER: HeaderName = HeaderName::from_static("server");
 
-/// Answers requests.
+/// The HTTP request handler.
 pub struct Handler {
     service: S3Service,
-    /// For control requests.
+    /// Serves control requests.
     control: S3Service,
     /// Only verifies signatures.
     verifier: S3Service,
-    /// For requests whose host names a bucket where no domain is configured for that.
+    /// Rejects virtual-hosted-style requests to hosts outside the configured domain.
     misaddressed: MisaddressedRequests,
     users: ConnectedUsers,
     api: Box<dyn ApiRoutes>,
     cors: Cors,
-    /// Where this is its listener.
+    /// Set if this handler serves the console's listener.
     console: Option<Box<dyn ConsoleRoutes>>,
     logs: Logs,
     metrics: Telemetry,
@@ -91,7 +91,6 @@ pub struct Handler {
 }
 
 impl Handler {
-    /// Over a backend.
     pub fn new(
         backend: Arc<dyn Backend>,
         config: &HttpConfig,
@@ -140,12 +139,12 @@ impl Handler {
         })
     }
 
-    /// What serves bodies that go by RDMA.
+    /// Returns the service that transfers bodies by RDMA.
     pub fn tokens(&self) -> &Arc<TokenService> {
         &self.tokens
     }
 
-    /// Stores the logs of buckets every so often, until `end` resolves, and then what is left.
+    /// Stores bucket access logs every `interval` until `end` resolves, and then flushes the rest.
     pub async fn store_logs(&self, interval: Duration, end: impl Future<Output = ()>) {
         let (backend, logs, region) = (&*self.backend, &self.logs.buckets, &self.rules.region);
         let stopping = Notify::new();
@@ -154,7 +153,7 @@ impl Handler {
             () = &mut delivering => return,
             () = end => stopping.notify_one(),
         }
-        // What is being stored then is stored first.
+        // A delivery in progress finishes before the final flush.
         let ended = timeout(FINAL_LOG_FLUSH_TIMEOUT.scaled(), delivering).await;
         if ended.is_err() || !logs.is_empty() {
             warn!(
@@ -163,7 +162,7 @@ impl Handler {
         }
     }
 
-    /// Answers one request, whose body comes by this intake.
+    /// Handles one request. `progress` tracks the receipt of its body.
     pub async fn answer(
         &self,
         request: Request<Incoming>,
@@ -205,14 +204,13 @@ impl Handler {
             && !host::names_object(&parts, &self.rules)
             && host::bucket_and_path(&parts.headers, &parts.uri, self.rules.domain.as_deref()).is_some();
         let page = self.cors.capture_request(&parts);
-        // An empty body is not asked for by "100 Continue". botocore takes the answer in its place, and then mistakes the next one that comes
-        // by this connection.
+        // No "100 Continue" is sent for an empty body. botocore takes the final response in its place, and then misreads the next response on the connection, so the connection must be closed.
         let skipped_continue = body.is_end_stream() && parts.headers.contains_key(EXPECT);
         if body.is_end_stream() {
             progress.mark_drained();
         }
         let audit_unavailable = !self.logs.audit.accepts_requests();
-        // What is rare is apart: every request would carry room for it.
+        // Box the rare paths, so that they do not enlarge every request's future.
         let mut response = if audit_unavailable {
             reject(Rejection::new("ServiceUnavailable", UNAVAILABLE_MESSAGE).header("retry-after", "1"))?
         } else if let Some(trace) = tracker.trace() {
@@ -221,7 +219,7 @@ impl Handler {
             self.dispatch(parts, body, &progress).await?
         };
         if skipped_continue || !progress.is_drained() || self.backend.is_draining() {
-            // Said, so that the client does not send its next request into a connection that is about to close.
+            // Announce the close, so that the client does not send its next request on this connection.
             response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
         }
         response::complete(&mut response, &summary);
@@ -259,7 +257,7 @@ impl Handler {
         Ok((response, Some(tracker)))
     }
 
-    /// Has the request answered by whom it is for.
+    /// Routes the request to the IAM, STS or admin API, to CORS preflight, or to S3.
     async fn dispatch(
         &self,
         mut parts: Parts,
@@ -279,9 +277,9 @@ impl Handler {
         }
     }
 
-    /// Admits a request, and says who is to answer it.
+    /// Validates a request, and selects the s3s service that handles it.
     async fn admit(&self, parts: &mut Parts) -> Result<(Admitted, &S3Service), Rejection> {
-        // However the console's host is called, it names no bucket.
+        // The console's host name never names a bucket.
         let misaddressed_rules = match self.console {
             Some(_) => None,
             None => self.misaddressed.rules(parts, &self.rules).await?,
@@ -323,7 +321,7 @@ impl Handler {
         }
     }
 
-    /// Receives and authenticates the fields of a form. Until then its sender is unknown, and may be evicted for others.
+    /// Receives and authenticates the fields of a POST form. Until then its sender is unauthenticated, and may be evicted.
     async fn form(
         &self,
         mut parts: Parts,
@@ -390,13 +388,13 @@ impl Handler {
     }
 
     fn request_id(&self) -> String {
-        // An odd factor permutes the numbers, so that neighbours do not look alike.
+        // Multiplying by an odd constant is a permutation, so ids stay unique but consecutive ones look unrelated.
         let number = self.ids.fetch_add(1, Ordering::Relaxed).wrapping_mul(0x9E37_79B9_7F4A_7C15);
         format!("{number:016X}")
     }
 }
 
-/// A monitor may ask by any name of this server. Below the domain, the path is an object's name when the request is signed.
+/// Health checks may use any host name. On a virtual-hosted bucket, a signed request for the same path addresses an object instead.
 fn is_health_check(request: &Request<Incoming>, rules: &RequestRules) -> bool {
     matches!(request.uri().path(), HEALTH_PATH | READY_PATH)
         && matches!(*request.method(), Method::GET | Method::HEAD)
@@ -404,7 +402,7 @@ fn is_health_check(request: &Request<Incoming>, rules: &RequestRules) -> bool {
             && signature::is_signed(request.headers(), request.uri()))
 }
 
-/// The body as the library may read it.
+/// Wraps the body so that s3s reads it subject to the size limits and digest checks.
 fn verified_body(
     parts: &Parts,
     body: Incoming,

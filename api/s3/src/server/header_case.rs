@@ -42,7 +42,7 @@ const NAMES: [&str; 24] = [
     "Vary",
 ];
 
-/// The extensions with which hyper spells the headers of a response as S3 does.
+/// Returns the extensions that make hyper capitalize response headers as S3 does.
 pub async fn extensions() -> &'static Extensions {
     static EXTENSIONS: OnceCell<Extensions> = OnceCell::const_new();
     EXTENSIONS.get_or_init(|| Box::pin(parse())).await

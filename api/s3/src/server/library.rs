@@ -1,4 +1,4 @@
-//! How the S3 library is set up: its limits, and whom it asks who signed a request and whether he may.
+//! Configures s3s: its limits, and its authentication and access check hooks.
 
 use crate::request::auth::AccessCheck;
 use crate::request::credentials::ConnectedUsers;
@@ -15,7 +15,7 @@ use s3s::{Body, S3Request, S3Response, S3Result};
 use std::sync::Arc;
 use tenfour_ops::key_usage::KeyUsageRecorder;
 
-/// What it takes of requests.
+/// Returns the request limits for s3s.
 pub fn limits() -> Arc<S3Config> {
     let mut limits = S3Config::default();
     limits.xml_max_body_size = usize::try_from(document::XML_BYTES_MAX).unwrap_or(usize::MAX);
@@ -23,7 +23,7 @@ pub fn limits() -> Arc<S3Config> {
     Arc::new(limits)
 }
 
-/// Over these operations. Below the domain, hosts name buckets.
+/// Creates an s3s service builder for `operations`. With a `domain`, virtual-hosted-style addressing is enabled.
 pub fn builder(
     key_usage: &KeyUsageRecorder,
     operations: &Operations,
@@ -40,7 +40,7 @@ pub fn builder(
     builder
 }
 
-/// A route that answers 200 to every request with a valid signature, and does nothing else.
+/// A route that returns 200 for every request with a valid signature, and does nothing else.
 pub struct VerifyOnly;
 
 #[async_trait::async_trait]

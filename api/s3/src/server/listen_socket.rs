@@ -1,7 +1,6 @@
-//! The listening socket of the S3 server. It is opened before anything else, so that a gateway whose port is in use, or whose certificate is wrong,
-//! disturbs nobody.
+//! The S3 server's listening socket. It is bound first, so that a gateway with a port conflict or a bad certificate fails before it affects the cluster.
 //!
-//! Until requests can be served, health checks succeed, and every other request is answered with 503 and the reason.
+//! Until the gateway is ready, health checks succeed, and all other requests get a 503 with the reason.
 
 use super::readiness::{HEALTH_PATH, not_ready, ready};
 use super::tls::{Tls, TlsError, maybe_tls};
@@ -23,28 +22,23 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-/// A client that comes before the gateway is ready gets one answer, and has this long to take it.
+/// Timeout for a connection accepted before the gateway is ready. Each gets one response.
 const NOT_READY_TIMEOUT: Duration = Duration::from_secs(10);
-/// So many of them are answered at once; others wait.
+/// Maximum number of such connections served at once; others wait.
 const NOT_READY_CONNECTIONS_MAX: usize = 64;
-/// Pause after the listener failed (too many open files, for one).
+/// Delay after a failed accept, for example because of too many open files.
 pub const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// Why serving could not begin, or ended.
+/// Why the server failed to start.
 #[derive(Debug, Error)]
 pub enum ServeError {
-    /// The address cannot be listened on.
+    /// Binding the address failed.
     #[error("failed to listen for S3 clients on {address}: {source}{}", advice(source))]
-    Bind {
-        /// The address.
-        address: SocketAddr,
-        /// Why.
-        source: io::Error,
-    },
-    /// The domain for bucket names in `Host` is not valid.
+    Bind { address: SocketAddr, source: io::Error },
+    /// The domain for virtual-hosted buckets is invalid.
     #[error(transparent)]
     Domain(#[from] DomainError),
-    /// There is no TLS with these files.
+    /// The TLS certificate or key is unusable.
     #[error(transparent)]
     Tls(#[from] TlsError),
 }
@@ -60,17 +54,16 @@ fn advice(error: &io::Error) -> &'static str {
     }
 }
 
-/// The socket that listens for S3 clients, and its TLS.
+/// The S3 listening socket and its TLS configuration.
 pub struct ListenSocket {
-    /// The socket.
     pub listener: TcpListener,
     address: SocketAddr,
-    /// TLS, if it is configured.
+    /// `None` if TLS is not configured.
     pub tls: Option<Arc<Tls>>,
 }
 
 impl ListenSocket {
-    /// Listens on the configured address.
+    /// Loads the TLS files, and binds the configured address.
     pub async fn bind(config: &HttpConfig) -> Result<Self, ServeError> {
         let tls = config.tls.clone().map(Tls::open).transpose()?.map(Arc::new);
         let bind_error = |source| ServeError::Bind { address: config.listen, source };
@@ -79,12 +72,11 @@ impl ListenSocket {
         Ok(Self { listener, address, tls })
     }
 
-    /// The address that it listens on.
     pub fn local_addr(&self) -> SocketAddr {
         self.address
     }
 
-    /// Tells every client that nothing is served yet, and why, until this future is dropped.
+    /// Responds to requests with "not ready" and `reason`, until this future is dropped.
     pub async fn serve_not_ready(&self, reason: &'static str) {
         let mut tasks = JoinSet::new();
         loop {
@@ -116,6 +108,6 @@ async fn respond_not_ready(stream: TcpStream, tls: Option<Arc<Tls>>, reason: &st
         .timer(TokioTimer::new())
         .keep_alive(false)
         .serve_connection(TokioIo::new(stream), service);
-    // Who hung up has what he wanted.
+    // Ignore errors: they only mean that the client has disconnected.
     drop(connection.await);
 }

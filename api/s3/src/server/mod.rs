@@ -1,4 +1,4 @@
-//! The server: the socket that listens, its connections and their limits, TLS, and the way of one request through all that is beside this folder.
+//! The HTTP server: the listener, connections and their limits, TLS, and the handler that passes each request through the sibling modules.
 
 pub mod connection;
 pub mod connection_limiter;

@@ -1,13 +1,13 @@
-//! Load balancers in front of a gateway: what these say of their clients counts. What anybody else says of where a request comes from does not.
+//! Determines the client's address and scheme behind trusted load balancers. Forwarding headers from any other peer are ignored.
 
 use hyper::HeaderMap;
 use std::net::{IpAddr, SocketAddr};
 use tenfour_access::Network;
 use thiserror::Error;
 
-/// Where the client of a proxy is; each proxy on the way adds who asked it.
+/// Each proxy appends the address of its own client to this header.
 const FORWARDED_FOR: &str = "x-forwarded-for";
-/// By what it asked.
+/// The scheme that the client used.
 const FORWARDED_PROTO: &str = "x-forwarded-proto";
 
 /// The proxies that a gateway trusts; none by default.
@@ -17,22 +17,22 @@ pub struct Proxies {
     terminates_tls: bool,
 }
 
-/// No proxies are written so.
+/// A trusted proxy entry is not a valid address or network.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 #[error("{0:?} is neither an address nor a network such as 10.0.0.0/24")]
 pub struct ProxiesError(String);
 
-/// Who sent a request.
+/// The original client of a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Client {
-    /// `None` when its proxy says something that is no address.
+    /// `None` if the proxy reported an invalid address.
     pub(super) address: Option<IpAddr>,
-    /// Whether it spoke TLS.
+    /// Whether the client used TLS.
     pub(super) is_tls: bool,
 }
 
 impl Proxies {
-    /// Those at these addresses and in these networks. `terminates_tls`: their clients speak TLS with them, unless they say otherwise.
+    /// Trusts the given addresses and networks. With `terminates_tls`, their clients are assumed to use TLS unless `X-Forwarded-Proto` says otherwise.
     pub fn new<T: AsRef<str>>(trusted: &[T], terminates_tls: bool) -> Result<Self, ProxiesError> {
         let read = |text: &T| {
             let text = text.as_ref();
@@ -45,13 +45,13 @@ impl Proxies {
         self.trusted.iter().any(|network| network.contains(address))
     }
 
-    /// Who sent a request that came by a connection from `peer`.
+    /// Determines the original client of a request received from `peer`.
     pub(super) fn client(&self, peer: IpAddr, is_tls: bool, headers: &HeaderMap) -> Client {
         if !self.is_trusted(peer) {
             return Client { address: Some(peer), is_tls };
         }
         let is_plain = list(headers, FORWARDED_PROTO).any(|scheme| !scheme.eq_ignore_ascii_case("https"));
-        // From the last one on: those that stand before the first address that is no proxy's may be invented.
+        // Walk from the last entry, and stop at the first untrusted address: earlier entries may be forged.
         let mut address = Some(peer);
         for text in list(headers, FORWARDED_FOR) {
             address = parse_address(text);
@@ -63,14 +63,14 @@ impl Proxies {
     }
 }
 
-/// The values of a header that is a list, the last one first.
+/// Returns the values of a list header in reverse order.
 fn list<'a>(headers: &'a HeaderMap, name: &str) -> impl Iterator<Item = &'a str> {
     let lines: Vec<_> = headers.get_all(name).iter().collect();
-    // What is no text is no address either.
+    // A non-text value is treated as an invalid address.
     lines.into_iter().rev().flat_map(|line| line.to_str().unwrap_or("?").rsplit(',')).map(str::trim)
 }
 
-/// Some proxies add the port.
+/// Parses an IP address, with or without a port, which some proxies add.
 fn parse_address(text: &str) -> Option<IpAddr> {
     let in_brackets = text.strip_prefix('[').and_then(|text| text.strip_suffix(']'));
     let address = in_brackets.unwrap_or(text).parse().ok();
@@ -102,7 +102,7 @@ mod tests {
         assert_eq!(from("10.0.0.2", &["203.0.113.9"]), "203.0.113.9");
         assert_eq!(from("::ffff:10.0.0.2", &["203.0.113.9"]), "203.0.113.9");
         assert_eq!(from("10.0.0.2", &[]), "10.0.0.2");
-        // What the client wrote itself stands first.
+        // Entries supplied by the client itself come first.
         assert_eq!(from("10.0.0.2", &["127.0.0.1, 203.0.113.9"]), "203.0.113.9");
         assert_eq!(from("10.0.0.2", &["127.0.0.1", "203.0.113.9,10.1.2.3"]), "203.0.113.9");
         assert_eq!(from("10.0.0.2", &["10.1.9.9, 10.1.2.3"]), "10.1.9.9");

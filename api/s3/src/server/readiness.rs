@@ -1,19 +1,18 @@
-//! What monitors and load balancers ask, and what they are told.
+//! Health and readiness endpoints for monitors and load balancers.
 
 use hyper::StatusCode;
 use s3s::{Body, HttpResponse};
 
-/// Where anybody may ask whether this process answers.
+/// Unauthenticated liveness check.
 pub const HEALTH_PATH: &str = "/-/health";
-/// Where a load balancer asks whether to send requests: 503, with the reason, while they could not be served.
+/// Readiness check for load balancers. Returns 503 with the reason while requests cannot be served.
 pub const READY_PATH: &str = "/-/ready";
 
-/// All is well.
 pub fn ready() -> HttpResponse {
     HttpResponse::new(Body::from("ok\n".to_owned()))
 }
 
-/// Clients of S3 try again after this status.
+/// Builds a 503 response, which S3 clients retry.
 pub fn not_ready(reason: &str) -> HttpResponse {
     let mut response = HttpResponse::new(Body::from(format!("not ready: {reason}\n")));
     *response.status_mut() = StatusCode::SERVICE_UNAVAILABLE;

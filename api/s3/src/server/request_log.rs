@@ -1,5 +1,4 @@
-//! What is seen of a request and its answer, for the audit log and the logs of buckets: written when the last byte of the answer has gone, or when
-//! the client has.
+//! Records a request and its response for the audit log and bucket access logs. The record is written when the last response byte is sent, or the client disconnects.
 
 use crate::body::progress::BodyProgress;
 use crate::query::percent_decode;
@@ -19,20 +18,18 @@ use tenfour_ops::now_ms;
 use tenfour_ops::requester::RequestContext;
 use tokio_rustls::rustls::ServerConnection;
 
-/// What stands in place of a secret.
+/// Placeholder for redacted secrets.
 const HIDDEN: &str = "HIDDEN";
 
-/// Who is at the other end of a connection.
+/// The remote end of a connection.
 #[derive(Clone, Debug)]
 pub struct Peer {
-    /// Its address.
     pub address: SocketAddr,
-    /// Version and cipher, where it speaks TLS.
+    /// TLS version and cipher suite, if the connection uses TLS.
     pub tls: Option<(&'static str, String)>,
 }
 
 impl Peer {
-    /// By its connection.
     pub fn new(address: SocketAddr, tls: Option<&ServerConnection>) -> Self {
         let negotiated = |tls: &ServerConnection| {
             let version = match tls.protocol_version()?.as_str()? {
@@ -46,7 +43,7 @@ impl Peer {
     }
 }
 
-/// A cipher suite's name as OpenSSL and Amazon's logs write it.
+/// Converts a cipher suite name to the OpenSSL form used in Amazon's logs.
 fn cipher(name: &str) -> String {
     if let Some(rest) = name.strip_prefix("TLS13_") {
         return format!("TLS_{rest}");
@@ -56,16 +53,16 @@ fn cipher(name: &str) -> String {
     name.strip_suffix("POLY1305-SHA256").map_or_else(|| name.clone(), |rest| format!("{rest}POLY1305"))
 }
 
-/// Where requests are logged.
+/// The destinations of request logs.
 #[derive(Clone)]
 pub struct Logs {
-    /// All of them.
+    /// Receives all requests.
     pub audit: AuditLog,
-    /// Those to buckets whose owners wish it.
+    /// Receives requests to buckets that have access logging enabled.
     pub buckets: BucketLogs,
 }
 
-/// A request on its way. It is logged when this is dropped.
+/// The log record of a request in progress. Written when dropped.
 pub struct RequestRecord {
     audit: AuditLog,
     log: Option<BucketLog>,
@@ -95,7 +92,7 @@ struct LoggedRequest {
 
 struct LoggedResponse {
     status: u16,
-    /// Nothing could be logged when the request came.
+    /// The audit log was unavailable when the request arrived.
     audit_unavailable: bool,
     error: Option<String>,
     access_key: Option<String>,
@@ -114,7 +111,7 @@ fn text(value: Option<&HeaderValue>) -> Option<Cow<'_, str>> {
 }
 
 impl Logs {
-    /// Looks at a request, if somebody wants to know of it.
+    /// Starts a record for the request, unless no log needs it.
     pub fn start_record(
         &self,
         parts: &Parts,
@@ -160,7 +157,7 @@ impl Logs {
 }
 
 impl RequestRecord {
-    /// The answer begins.
+    /// Records the response's status and headers.
     pub fn record_response(&mut self, response: &HttpResponse, audit_unavailable: bool, config: &Config) {
         let headers = response.headers();
         let status = response.status();
@@ -181,7 +178,7 @@ impl RequestRecord {
         });
     }
 
-    /// So many more bytes of the answer were taken.
+    /// Counts response body bytes as sent.
     pub fn sent(&mut self, bytes: usize) {
         self.sent += bytes as u64;
     }
@@ -243,7 +240,7 @@ impl RequestRecord {
             bytes_sent: self.sent,
             object_size,
             total_ms: self.elapsed_ms(),
-            // When the last byte of a body came is not known.
+            // Omitted for requests with a body, since the arrival time of its last byte is unknown.
             turn_around_ms: response
                 .map(|response| response.first_byte_ms)
                 .filter(|_| request.bytes.unwrap_or(0) == 0),
@@ -271,7 +268,7 @@ impl Drop for RequestRecord {
 }
 
 impl LoggedRequest {
-    /// The access key that the request names, whether its signature is right or not.
+    /// Returns the access key that the request claims, whether or not its signature is valid.
     fn claimed_key(&self) -> Option<String> {
         let authorization = self.authorization.as_ref().and_then(|value| value.to_str().ok());
         match authorization {
@@ -292,13 +289,13 @@ impl LoggedRequest {
     }
 }
 
-/// The access key before the scope of a credential. Keys may have slashes; the scope behind them has four parts.
+/// Extracts the access key from a SigV4 credential. Keys may contain slashes; the scope that follows has four parts.
 fn key_from_credential(credential: &str) -> Option<String> {
     let end = credential.rmatch_indices('/').nth(3)?.0;
     Some(credential[..end].to_owned())
 }
 
-/// The access key that a member of a query names.
+/// Extracts the access key from a query parameter, if it carries one.
 fn key_from_parameter(name: &str, value: &str) -> Option<String> {
     match name {
         "X-Amz-Credential" => key_from_credential(&percent_decode(value, true)?),
@@ -307,14 +304,14 @@ fn key_from_parameter(name: &str, value: &str) -> Option<String> {
     }
 }
 
-/// Whether a key is one that is known, or that of temporary credentials. Else it may be anything: also a secret key, by mistake.
+/// Returns whether a key is safe to log: a known or temporary access key. Any other value could be a secret key sent by mistake.
 fn is_public(key: &str, config: &Config) -> bool {
     let is_temporary =
         || key.len() == 20 && key.starts_with("ASIA") && key.bytes().all(|next| next.is_ascii_alphanumeric());
     config.users.contains_key(key) || is_temporary()
 }
 
-/// The names and values of a query: names decoded, values as they were sent.
+/// Splits a query into decoded names and raw values.
 fn pairs(query: &str) -> impl Iterator<Item = (Cow<'_, str>, &str)> {
     query.split('&').map(|pair| {
         let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
@@ -322,7 +319,7 @@ fn pairs(query: &str) -> impl Iterator<Item = (Cow<'_, str>, &str)> {
     })
 }
 
-/// A URL whose query tells no signature and no token, and no access key but one that is known to be public.
+/// Redacts signatures, tokens and all access keys other than `public_key` from a URL's query.
 fn without_secrets(url: &str, public_key: Option<&str>) -> String {
     let Some((path, query)) = url.split_once('?') else { return url.to_owned() };
     let is_secret = |name: &str, value: &str| {
@@ -353,11 +350,11 @@ fn without_secrets(url: &str, public_key: Option<&str>) -> String {
     format!("{path}?{}", redacted.collect::<Vec<_>>().join("&"))
 }
 
-/// The `<Code>` of an error, or what stands first in one that is JSON.
+/// Extracts the error code from an XML or JSON error body.
 pub fn error_code(response: &HttpResponse) -> Option<String> {
     let body = response.body().bytes()?;
     let text = std::str::from_utf8(&body).ok()?;
-    // JSON first: what follows in it may repeat what somebody sent.
+    // Check for JSON first, because its message may echo client input that contains `<Code>`.
     let code = match text.strip_prefix("{\"code\":\"") {
         Some(rest) => rest.split_once('"')?,
         None => text.split_once("<Code>")?.1.split_once("</Code>")?,

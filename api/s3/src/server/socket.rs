@@ -1,7 +1,6 @@
-//! A client's socket, watched: a peer that does not take what is written to it is given up when others have waited for a connection. While there are
-//! enough it may pause for long: whoever trains on what it reads does so, for a checkpoint.
+//! A client socket with stall detection. A client that stops reading is disconnected if other connections are waiting. Otherwise it may pause for a long time, as training jobs do while they checkpoint.
 //!
-//! Only time during which a write waited for the peer counts.
+//! Only time spent blocked on writes counts.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -16,23 +15,22 @@ use tokio_rustls::rustls::ServerConnection;
 use tokio_rustls::server::TlsStream;
 use tokio_util::either::Either;
 
-/// A write may wait for so long, whoever else does.
+/// Writes may always block for this long, even if other connections are waiting.
 const WINDOW: Duration = Duration::from_secs(20);
-/// Bytes that must have been taken in a window. It is as long as it is since the kernel tells of what was taken in large
-/// steps, each a part of its send buffer.
+/// Minimum progress per window. The window is long because the kernel reports progress in large steps, each a fraction of the send buffer.
 const WINDOW_BYTES_MIN: usize = 640 << 10;
-/// And for so long when no other client waits for a connection.
+/// Maximum time that writes may block when no other connection is waiting.
 const PAUSE_MAX: Duration = Duration::from_secs(3600);
-/// How often in a window a shortage is looked for.
+/// Number of shortage checks per window, once a client has stalled.
 const CHECKS_PER_WINDOW: u32 = 20;
 
-/// After an answer to a request that was not read to its end, so long is the rest taken and thrown away.
+/// How long the unread rest of a request is read and discarded after the response.
 const LINGER: Duration = Duration::from_secs(2);
 
-/// A client's connection: plain, or with TLS.
+/// A client connection, with or without TLS.
 pub type Stream = Either<TcpStream, Box<TlsStream<TcpStream>>>;
 
-/// What was agreed on with a client that speaks TLS.
+/// Returns the TLS session, if the connection has one.
 pub fn tls_session(stream: &Stream) -> Option<&ServerConnection> {
     match stream {
         Either::Left(_) => None,
@@ -40,7 +38,7 @@ pub fn tls_session(stream: &Stream) -> Option<&ServerConnection> {
     }
 }
 
-/// The socket.
+/// A client connection whose writes time out if the client stalls.
 pub struct Socket {
     stream: Stream,
     shortage: Shortage,
@@ -53,7 +51,7 @@ pub struct Socket {
 }
 
 impl Socket {
-    /// Watches a connection, which others may need.
+    /// Wraps `stream`. `shortage` signals that other connections are waiting.
     pub fn new(stream: Stream, shortage: Shortage) -> Self {
         Self {
             stream,
@@ -77,7 +75,7 @@ impl Socket {
         }
     }
 
-    /// Called when a write has to wait: an error when it has waited for too long.
+    /// Called when a write would block. Fails if writes have been blocked for too long.
     fn check_stall(&mut self, context: &mut Context<'_>) -> Poll<io::Result<usize>> {
         let now = Instant::now();
         let since = *self.blocked_since.get_or_insert(now);
@@ -108,7 +106,7 @@ impl Socket {
         }
     }
 
-    /// With TLS, what was written may still have to be sent.
+    /// A flush can block too, because TLS buffers written data.
     fn track_flush(
         &mut self,
         context: &mut Context<'_>,
@@ -162,7 +160,7 @@ impl AsyncWrite for Socket {
     }
 }
 
-/// Says that no more comes, and takes what the client still sends until it has seen that.
+/// Shuts down the sending side, and discards input until the client closes or the linger time passes.
 pub async fn linger(mut stream: impl AsyncRead + AsyncWrite + Unpin) {
     let end = async {
         stream.shutdown().await?;
@@ -187,7 +185,6 @@ mod tests {
         (Socket { window: Duration::from_millis(300), ..socket }, client)
     }
 
-    /// Writes until that fails.
     async fn write_until_error(mut socket: Socket) -> io::ErrorKind {
         loop {
             if let Err(error) = socket.write_all(&[7; 1 << 20]).await {
@@ -218,7 +215,7 @@ mod tests {
                 socket.write_all(&[7; 1 << 20]).await.unwrap();
             }
             let _client = reader.await.unwrap();
-            // Now nobody reads.
+            // The client now stops reading.
             socket.window = window;
             assert_eq!(write_until_error(socket).await, io::ErrorKind::TimedOut);
         };
@@ -259,7 +256,7 @@ mod tests {
             Socket { window: Duration::from_millis(300), pause_max: Duration::from_millis(600), ..socket };
         let ended = async {
             loop {
-                // Little enough for TLS to take all of it, however full the connection is.
+                // Small enough for TLS to buffer it even when the socket is full.
                 socket.write_all(&[7; 1 << 10]).await?;
                 socket.flush().await?;
             }

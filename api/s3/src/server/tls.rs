@@ -1,4 +1,4 @@
-//! TLS on the S3 port: a certificate and its key from files, which are read again when they change.
+//! TLS for the S3 port. The certificate and key are reloaded when their files change.
 
 use super::socket::{Stream, linger};
 use arc_swap::ArcSwap;
@@ -19,89 +19,72 @@ use tokio_rustls::rustls::{self, ServerConfig};
 use tokio_rustls::server::TlsStream;
 use tracing::{info, warn};
 
-/// A TLS handshake is done within this time, or given up.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// How often the files are looked at.
+/// Interval between checks for changed files.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(30);
-/// The type of the record that every TLS connection begins with.
+/// The record type with which every TLS connection starts.
 const HANDSHAKE_RECORD: u8 = 22;
-/// The answer to clients that speak plain HTTP.
+/// The response to clients that send plain HTTP.
 const PLAIN_HTTP: &[u8] = b"HTTP/1.1 400 Bad Request\r\nconnection: close\r\ncontent-type: text/plain\r\ncontent-length: 41\r\n\r\n\
     This port speaks TLS: ask with https://.\n";
 
-/// The files that TLS is served with, in PEM.
+/// Paths of the PEM files for TLS.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TlsFiles {
-    /// The server's certificate, and after it those that lead to one that clients know.
+    /// The server certificate, followed by its intermediate certificates.
     pub certificate: PathBuf,
-    /// Its private key.
+    /// The certificate's private key.
     pub key: PathBuf,
 }
 
-/// Why files do not serve for TLS.
+/// Why the TLS files cannot be used.
 #[derive(Debug, Error)]
 pub enum TlsError {
-    /// A file cannot be read.
     #[error("TLS: failed to read {}: {source}", path.display())]
-    Read {
-        /// Which.
-        path: PathBuf,
-        /// Why.
-        source: io::Error,
-    },
-    /// What was to be in it is not.
+    Read { path: PathBuf, source: io::Error },
+    /// A file does not contain the expected PEM block.
     #[error("TLS: {} contains no PEM-encoded {what} (a block that begins with -----BEGIN …)", path.display())]
-    Missing {
-        /// Which file.
-        path: PathBuf,
-        /// What is missing.
-        what: &'static str,
-    },
-    /// They do not belong together, or nobody knows such a key.
+    Missing { path: PathBuf, what: &'static str },
+    /// The certificate and key do not match, or the key type is unsupported.
     #[error("TLS: the certificate {} cannot be used with the key {}: {source}", files.certificate.display(), files.key.display())]
-    Unusable {
-        /// Which.
-        files: TlsFiles,
-        /// Why.
-        source: rustls::Error,
-    },
+    Unusable { files: TlsFiles, source: rustls::Error },
 }
 
-/// What both files hold.
+/// The contents of the certificate and key files.
 #[derive(PartialEq)]
 struct Pem {
     certificate: Vec<u8>,
     key: Vec<u8>,
 }
 
-/// The server's side of TLS.
+/// A TLS acceptor with a reloadable certificate.
 pub struct Tls {
     files: TlsFiles,
     current: ArcSwap<LoadedConfig>,
 }
 
-/// The configuration of new connections, and the files that it was made of.
+/// The configuration for new connections, and the file contents that it was built from.
 struct LoadedConfig {
     config: Arc<ServerConfig>,
     pem: Pem,
 }
 
 impl Tls {
-    /// Reads the files.
+    /// Loads the certificate and key.
     pub fn open(files: TlsFiles) -> Result<Self, TlsError> {
         let loaded = files.read()?.into_config(&files)?;
         Ok(Self { files, current: ArcSwap::from_pointee(loaded) })
     }
 
-    /// Serves what is new in the files, whenever they change. Never ends.
+    /// Reloads the files whenever they change. Never returns.
     pub async fn watch_files(&self) {
         loop {
             tokio::time::sleep(RELOAD_INTERVAL).await;
             match self.reload().await {
                 Ok(true) => info!("reloaded the TLS certificate; new connections use it"),
                 Ok(false) => {}
-                // One of the files may have been written, and the other not yet.
+                // One file may have been updated before the other.
                 Err(error) => {
                     warn!(%error, "failed to reload the TLS certificate; still serving the previous one")
                 }
@@ -109,11 +92,11 @@ impl Tls {
         }
     }
 
-    /// Whether there was something new to serve. The files may be on a network's folder that hangs: then this waits, and nobody else does.
+    /// Reloads the files, and returns whether they changed. They are read on a blocking thread, so that a hung network file system stalls only this task.
     async fn reload(&self) -> Result<bool, TlsError> {
         let files = self.files.clone();
         let reading = tokio::task::spawn_blocking(move || files.read());
-        // The runtime ends.
+        // The runtime is shutting down.
         let Ok(pem) = reading.await else { return Ok(false) };
         let pem = pem?;
         if pem == self.current.load().pem {
@@ -123,7 +106,7 @@ impl Tls {
         Ok(true)
     }
 
-    /// Agrees with a client on keys. One that speaks plain HTTP is told so.
+    /// Performs the TLS handshake. A plain HTTP client gets an error response.
     pub async fn accept(&self, stream: TcpStream) -> io::Result<TlsStream<TcpStream>> {
         let handshake = async {
             let mut first = [0];
@@ -136,7 +119,7 @@ impl Tls {
     }
 }
 
-/// The client's connection, secured where that is wanted.
+/// Performs the TLS handshake if TLS is configured.
 pub async fn maybe_tls(stream: TcpStream, tls: Option<Arc<Tls>>) -> io::Result<Stream> {
     Ok(match tls {
         Some(tls) => Stream::Right(Box::new(tls.accept(stream).await?)),
@@ -155,7 +138,7 @@ async fn reject_plain_http<T>(mut stream: TcpStream) -> io::Result<T> {
 }
 
 impl TlsFiles {
-    /// Whether TLS can be served with them.
+    /// Checks that the files hold a usable certificate and key.
     pub fn check(&self) -> Result<(), TlsError> {
         self.read()?.into_config(self).map(drop)
     }
@@ -197,7 +180,7 @@ pub mod tests {
     use tokio_rustls::TlsConnector;
     use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 
-    /// Writes a new certificate for this machine, and its key.
+    /// Writes a new self-signed certificate for the loopback address, and its key.
     fn write_certificate(dir: &Path) -> (TlsFiles, CertificateDer<'static>) {
         let CertifiedKey { cert, signing_key } =
             generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
@@ -218,7 +201,7 @@ pub mod tests {
         TlsConnector::from(Arc::new(config))
     }
 
-    /// The server's and the client's end of a connection.
+    /// Returns the server and client ends of a TLS connection.
     pub async fn pair() -> (TlsStream<TcpStream>, impl Sized) {
         let dir = tempfile::tempdir().unwrap();
         let (files, certificate) = write_certificate(dir.path());
@@ -233,7 +216,7 @@ pub mod tests {
         tokio::join!(server, client)
     }
 
-    /// A client's connection and what comes of it here.
+    /// Runs `client` against one accepted connection, and returns both sides' results.
     async fn connect<T>(tls: &Tls, client: impl AsyncFnOnce(TcpStream) -> T) -> (io::Result<()>, T) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let stream = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
@@ -245,7 +228,7 @@ pub mod tests {
         tokio::join!(serve, client(stream))
     }
 
-    /// Whether a client that trusts this certificate alone is served.
+    /// Returns whether a client that trusts only this certificate is served.
     async fn serves(tls: &Tls, trusted: &CertificateDer<'static>) -> bool {
         let client = async |stream: TcpStream| {
             let name = stream.peer_addr().unwrap().ip().into();
@@ -282,7 +265,7 @@ pub mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (files, certificate) = write_certificate(dir.path());
         let tls = Tls::open(files.clone()).unwrap();
-        // Who opens a pipe waits until another opens its other end.
+        // Opening a FIFO blocks until its other end is opened.
         std::fs::remove_file(&files.certificate).unwrap();
         assert!(Command::new("mkfifo").arg(&files.certificate).status().unwrap().success());
         let (sender, receiver) = std::sync::mpsc::channel();

@@ -1,4 +1,4 @@
-//! A request from its head to the last byte of its answer: always counted, and told to the logs and to the trace that want to know of it.
+//! Tracks a request from its headers to the last response byte. Always updates the metrics, and feeds the logs and trace if they are enabled.
 
 use super::request_log::{RequestRecord, error_code};
 use crate::body::progress::BodyProgress;
@@ -19,19 +19,19 @@ use tenfour_ops::now_ms;
 use tenfour_ops::trace::{self, FinishedRequest, TRACEPARENT, Trace, TraceParent, Tracer};
 use tenfour_types::BucketName;
 
-/// Paths of the gateway itself, which are no objects.
+/// Prefix of the gateway's own endpoints, which are not objects.
 const INTERNAL_PATH_PREFIX: &str = "/-/";
 
-/// Where requests are counted, and traced.
+/// Request metrics and tracing.
 #[derive(Clone)]
 pub struct Telemetry {
-    /// All of them.
+    /// Counts all requests.
     pub requests: Arc<RequestCounters>,
-    /// Some of them.
+    /// Traces a sample of requests.
     pub tracer: Tracer,
 }
 
-/// A request on its way. It is counted when this is dropped.
+/// Tracks a request in progress. Records its metrics when dropped.
 pub struct RequestTracker {
     telemetry: Telemetry,
     bucket: Option<Arc<BucketCounters>>,
@@ -56,7 +56,7 @@ struct ResponseSummary {
 }
 
 impl Telemetry {
-    /// Begins to watch a request of this id, which came at `started`, and which the logs have `seen` if they want to.
+    /// Starts tracking a request that arrived at `started`. `log_record` is set if the request is being logged.
     pub fn track(
         &self,
         parts: &Parts,
@@ -111,17 +111,16 @@ fn operation(parts: &Parts, rules: &RequestRules) -> Operation {
 }
 
 impl RequestTracker {
-    /// Its path, without a query.
+    /// Returns the request path, without the query.
     pub fn path(&self) -> &str {
         &self.path
     }
 
-    /// Its trace, if it has one.
     pub fn trace(&self) -> Option<Arc<Trace>> {
         self.trace.clone()
     }
 
-    /// The answer begins.
+    /// Records the response's status and headers.
     pub fn record_response(
         &mut self,
         response: &HttpResponse,
@@ -145,12 +144,12 @@ impl RequestTracker {
         }
     }
 
-    /// Does what makes the next bytes of the answer, within the trace.
+    /// Runs `work`, which produces response bytes, within the request's trace.
     pub fn in_trace<T>(&self, work: impl FnOnce() -> T) -> T {
         trace::sync_scope(self.trace.as_ref(), work)
     }
 
-    /// So many more bytes of the answer were taken.
+    /// Counts response body bytes as sent.
     pub fn sent(&mut self, bytes: usize) {
         self.sent += bytes as u64;
         if let Some(log_record) = &mut self.log_record {

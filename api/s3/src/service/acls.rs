@@ -1,4 +1,4 @@
-//! Access control lists of buckets and objects: get and put.
+//! Handlers for getting and setting bucket and object ACLs.
 
 use super::operations::{Operations, access_request, owner};
 use super::translate;
@@ -85,7 +85,7 @@ impl Operations {
         Ok(S3Response::new(PutObjectAclOutput::default()))
     }
 
-    /// Puts the list that a request asks for among the headers of the object that it stores.
+    /// Adds the ACL that the request specifies to the new object's stored headers.
     pub(super) async fn apply_acl(
         &self,
         access: &AccessRequest,
@@ -96,7 +96,7 @@ impl Operations {
         acls::admit(&*self.backend, access, &requested, headers).await.map_err(s3)
     }
 
-    /// A list as answers have it: its owner, and its grants.
+    /// Converts an ACL to the owner and grants of a response.
     fn acl_to_dto(&self, acl: &Acl) -> (Owner, Vec<dto::Grant>) {
         let config = self.backend.config();
         let user = |id: &str| owner(id, config.users.get(id).map_or("", |user| user.display_name.as_str()));
@@ -116,7 +116,7 @@ impl Operations {
     }
 }
 
-/// What a request asks for, in its headers or its document, and whom that names as the owner.
+/// Parses the requested ACL from the headers or the XML body. Also returns the owner that the body names.
 fn requested_acl_and_owner(
     headers: &HeaderMap,
     document: Option<AccessControlPolicy>,
@@ -147,7 +147,7 @@ fn parse_grant(dto_grant: dto::Grant) -> Result<Grant, AclError> {
     Ok(Grant { grantee: parse_grantee(kind, &value)?, permission: permission.ok_or(AclError::Malformed)? })
 }
 
-/// Refuses a document that names another owner: nothing changes hands so.
+/// Rejects an ACL that names a different owner, since an ACL cannot transfer ownership.
 fn check_owner_unchanged(named_owner: Option<&str>, acl: &Acl) -> Result<(), Rejection> {
     match named_owner {
         Some(named_owner) if named_owner != acl.owner => Err(errors::rejection(

@@ -1,4 +1,4 @@
-//! What is known of an object, as far as a client asks for it (`GetObjectAttributes`).
+//! Handler for `GetObjectAttributes`.
 
 use super::operations::{Operations, access_request, header};
 use super::translate::{self, ChecksumFields, etag, timestamp};
@@ -26,7 +26,7 @@ const NAMES: [&str; 5] = [
     ObjectAttributes::OBJECT_SIZE,
 ];
 
-/// What of an object's parts is asked for.
+/// The requested page of an object's parts.
 #[derive(Clone, Copy)]
 struct PartsPage {
     after: u32,
@@ -51,7 +51,7 @@ impl Operations {
         let customer = self.customer_key_for_read(&request)?;
         let mut object =
             decrypt(&*self.backend, &access, &key, version, ReadRange::Head).await.map_err(s3)?;
-        // Parts are told with their checksums.
+        // The part list includes checksums.
         let has_checksums = has(ObjectAttributes::CHECKSUM) || has(ObjectAttributes::OBJECT_PARTS);
         let scope = if has_checksums { ReadScope::Checksums } else { ReadScope::Metadata };
         unlock(&*self.backend, &access, &mut object, customer.as_ref(), scope).await.map_err(s3)?;
@@ -112,7 +112,7 @@ impl Operations {
     }
 }
 
-/// The attributes that a request names. The library takes a list in one header for one name.
+/// Parses the requested attribute names. s3s would treat a comma-separated list as one name.
 fn requested_attributes(request: &S3Request<GetObjectAttributesInput>) -> S3Result<Vec<&str>> {
     let headers = request.headers.get_all(HEADER).iter().filter_map(|value| value.to_str().ok());
     let requested: Vec<&str> = headers.flat_map(|list| list.split(',')).map(str::trim).collect();

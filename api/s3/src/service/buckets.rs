@@ -1,4 +1,4 @@
-//! Buckets: list, create, find, delete.
+//! Handlers for listing, creating, looking up and deleting buckets.
 
 use super::encryption::to_header_map;
 use super::operations::{Operations, access_request, header, owner, requester};
@@ -26,10 +26,10 @@ use tenfour_ops::requester::AccessRequest;
 use tenfour_ops::{OpError, acls, buckets};
 use tenfour_types::Versioning;
 
-/// The region that is not named in a LocationConstraint.
+/// The region that is represented by an empty `LocationConstraint`.
 const DEFAULT_REGION: &str = "us-east-1";
 
-/// What a request says of the bucket that it makes. Object lock needs versions, so it enables them.
+/// Returns the settings requested for a new bucket. Object Lock requires versioning, so it enables that too.
 fn initial_settings(request: &S3Request<CreateBucketInput>) -> Result<BucketSettings, Rejection> {
     let mut settings = BucketSettings::default();
     if request.input.object_lock_enabled_for_bucket == Some(true) {
@@ -130,7 +130,7 @@ impl Operations {
         }
         match buckets::create(&*self.backend, &caller, name.clone(), settings).await {
             Ok(_) => {}
-            // One that is to have object lock would not have it.
+            // In us-east-1, recreating one's own bucket succeeds. Not with Object Lock, though, which would silently stay off.
             Err(OpError::Cluster(ClusterRejection::BucketOwnedByYou))
                 if is_plain && &*self.region == DEFAULT_REGION =>
             {
@@ -143,7 +143,7 @@ impl Operations {
         Ok(S3Response::with_headers(CreateBucketOutput { location }, arn(name.as_str())))
     }
 
-    /// In the first region, and nowhere else, S3 lets one make a bucket again that one has. Not while it is being removed.
+    /// Fails if the bucket is being deleted. Otherwise S3 lets an owner recreate an existing bucket, but only in us-east-1.
     async fn check_not_deleting(&self, access: &AccessRequest) -> S3Result<()> {
         match buckets::find(&*self.backend, access).await.map_err(s3)?.state {
             BucketState::Open => Ok(()),

@@ -1,4 +1,4 @@
-//! Which web pages may use a bucket: the operations that set its rules.
+//! Handlers for a bucket's CORS configuration.
 
 use super::operations::{Operations, access_request};
 use super::settings::{parse_document, serialize_document};
@@ -12,7 +12,7 @@ use s3s::{S3Request, S3Response, S3Result};
 use tenfour_metadata_client::api::cluster::BucketChange;
 use tenfour_ops::buckets;
 
-/// Largest document (the S3 limit), bytes.
+/// Maximum size of a CORS configuration (the S3 limit).
 const BYTES_MAX: usize = 64 << 10;
 
 impl Operations {

@@ -1,4 +1,4 @@
-//! Encryption at rest: what requests say of it, and the defaults of buckets.
+//! Server-side encryption: request headers, and handlers for a bucket's default encryption.
 
 use super::operations::{Operations, access_request};
 use super::settings::malformed;
@@ -32,13 +32,13 @@ const SSE_C: &str = "SSE-C";
 const NONE: &str = "NONE";
 
 impl Operations {
-    /// Whether nobody on the way could read a client's key, or nobody minds. Where a trusted proxy stands between, what the client speaks with it counts.
+    /// Returns whether SSE-C keys are accepted: over TLS, or if plaintext is explicitly allowed. Behind a trusted proxy, the client's connection to the proxy counts.
     fn may_accept_customer_keys(&self, extensions: &Extensions) -> bool {
         let is_tls = extensions.get::<RequestContext>().is_some_and(|arrival| arrival.is_tls);
         is_tls || self.backend.encryption_rules().customer_keys_in_plain
     }
 
-    /// How a new object is to be encrypted, by the headers of its request.
+    /// Parses the encryption that the headers request for a new object.
     pub(super) fn requested_encryption(
         &self,
         extensions: &Extensions,
@@ -59,7 +59,7 @@ impl Operations {
         Ok(requested)
     }
 
-    /// The key that a client sends for an object that is there.
+    /// Parses the SSE-C key that a client sends for an existing object.
     pub(super) fn customer_key<T>(
         &self,
         request: &S3Request<T>,
@@ -69,7 +69,7 @@ impl Operations {
         request_headers::customer_key(|name| joined(headers, name), names, is_secure).map_err(s3)
     }
 
-    /// The same, for a request that only reads: it cannot choose how the object is encrypted.
+    /// Like `customer_key`, for a read. Rejects a request that tries to choose an encryption method.
     pub(super) fn customer_key_for_read<T>(&self, request: &S3Request<T>) -> S3Result<Option<CustomerKey>> {
         if as_sent(request).contains_key(METHOD) {
             let text = format!("{METHOD} header is not supported for this operation.");
@@ -135,7 +135,7 @@ impl Operations {
     }
 }
 
-/// Headers for an answer. One whose value cannot be sent is left out.
+/// Builds response headers, skipping values that are not valid in a header.
 pub(super) fn to_header_map(pairs: Vec<Header>) -> HeaderMap {
     let header = |(name, value): Header| {
         Some((HeaderName::from_static(name), HeaderValue::from_bytes(value.as_bytes()).ok()?))

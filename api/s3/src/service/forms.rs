@@ -1,4 +1,4 @@
-//! PostObject: uploads by browser forms.
+//! Handler for PostObject (browser form uploads).
 
 use super::encryption::to_header_map;
 use super::operations::{DEFAULT_CHECKSUM, Operations, access_request};
@@ -50,7 +50,7 @@ impl Operations {
         let access =
             upload_access(&access_request(&request, bucket)?, key, &sent).with_event_kind(EventKind::Post);
         if access.requester().is_anonymous() {
-            // Decided from the cache, so that anybody's forms cause no requests to the metadata service.
+            // Authorise from the cache, so that anonymous forms cannot put load on the metadata service.
             access.resolve_bucket(&*self.backend).await.map_err(s3)?;
         }
         let _permit = self.upload_permit(&access)?;
@@ -94,7 +94,7 @@ impl Operations {
     }
 }
 
-/// The source reports a file outside `sizes` as too long or truncated.
+/// Maps a write error to an S3 error. The source reports a file size outside `sizes` as too long or truncated.
 fn upload_error(error: WriteError, source: &dyn Source, sizes: &RangeInclusive<u64>) -> Rejection {
     let (min, max) = (sizes.start(), sizes.end());
     match error {
@@ -112,7 +112,7 @@ fn upload_error(error: WriteError, source: &dyn Source, sizes: &RangeInclusive<u
     }
 }
 
-/// A form's fields are what a PUT says in headers.
+/// Builds the access request for a form, treating its fields like the headers of a PUT.
 fn upload_access(access: &AccessRequest, key: &str, fields: &HeaderMap) -> AccessRequest {
     let field = |name: &str| joined(fields, name);
     let actions = [&[actions::PUT_OBJECT][..], &actions::for_put_headers(field)].concat();
@@ -129,7 +129,7 @@ fn tagging_header(document: &str) -> Result<String, Rejection> {
     Ok(attributes::tag_query(&tags(tagging, OBJECT_TAGS_MAX)?))
 }
 
-/// The headers of the PUT that is equivalent to a form.
+/// Converts form fields to the headers of the equivalent PUT.
 fn form_headers(fields: &Fields) -> Result<HeaderMap, Rejection> {
     let (mut headers, mut others) = (HeaderMap::new(), HeaderMap::new());
     for (name, value) in fields {

@@ -1,4 +1,4 @@
-//! How long objects are kept: lifecycle rules.
+//! Handlers for a bucket's lifecycle configuration, and the expiration headers of responses.
 
 use super::lifecycle_rules;
 use super::operations::{Operations, access_request};
@@ -28,7 +28,7 @@ use tenfour_types::{ObjectKey, VersionRef};
 
 const EXPIRATION: &str = "x-amz-expiration";
 
-/// What is said of transitions of small objects when the client said nothing.
+/// Reported as `TransitionDefaultMinimumObjectSize` if the client did not set it.
 const DEFAULT_MINIMUM_SIZE: &str = TransitionDefaultMinimumObjectSize::ALL_STORAGE_CLASSES_128K;
 const VALID_MINIMUM_SIZES: [&str; 2] =
     [DEFAULT_MINIMUM_SIZE, TransitionDefaultMinimumObjectSize::VARIES_BY_STORAGE_CLASS];
@@ -91,7 +91,7 @@ impl Operations {
         Ok(S3Response::new(DeleteBucketLifecycleOutput {}))
     }
 
-    /// The rules of the bucket that a request was authorised for, if it has any.
+    /// Returns the lifecycle rules of the request's bucket, if it has any.
     fn lifecycle_rules(&self, access: &AccessRequest) -> Option<Arc<Lifecycle>> {
         let config = self.backend.config();
         if config.settings.is_empty() {
@@ -101,7 +101,7 @@ impl Operations {
         self.lifecycle.get(bucket, config.settings.get(&bucket)?)
     }
 
-    /// Says in an answer when the current object expires. Of a version that was asked for by its id nothing is said.
+    /// Adds `x-amz-expiration` for the current version. Omits it if a version was requested by id.
     pub(super) fn add_expiration_header(
         &self,
         headers: &mut HeaderMap,
@@ -116,7 +116,7 @@ impl Operations {
         }
     }
 
-    /// The same, of an object that was just stored.
+    /// Adds `x-amz-expiration` to the response of a PUT.
     pub(super) fn add_expiration_header_for_put(
         &self,
         headers: &mut HeaderMap,
@@ -138,7 +138,7 @@ impl Operations {
         self.add_expiration_header(headers, access, None, &subject);
     }
 
-    /// The expiration header of the object that was just stored under `key`. Looks the object up only in buckets with rules.
+    /// Returns the expiration header for the object just stored under `key`. Looks the object up only in buckets with rules.
     pub(super) async fn expiration_headers(&self, access: &AccessRequest, key: &ObjectKey) -> HeaderMap {
         let mut headers = HeaderMap::new();
         if self.lifecycle_rules(access).is_some()
@@ -155,7 +155,7 @@ impl Operations {
         headers
     }
 
-    /// When an upload is aborted if nobody completes it, and by which rule, if a header can carry its id.
+    /// Returns when an incomplete upload will be aborted, and the rule's id if that is a valid header value.
     pub(super) fn abort_date_and_rule(
         &self,
         access: &AccessRequest,
@@ -169,7 +169,7 @@ impl Operations {
     }
 }
 
-/// The header's value, with the id encoded as S3 has it.
+/// Formats the `x-amz-expiration` value, with the rule id percent-encoded as in S3.
 fn expiration(due: Expiry<'_>) -> Option<HeaderValue> {
     let (date, rule) = (http_date(due.at_ms), percent_encode(due.rule));
     HeaderValue::from_str(&format!("expiry-date=\"{date}\", rule-id=\"{rule}\"")).ok()

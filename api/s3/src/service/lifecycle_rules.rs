@@ -1,4 +1,4 @@
-//! Lifecycle rules as S3 writes them, and its checks of them. What its documentation leaves open is as the service itself answers.
+//! Converts and validates lifecycle rules in S3's format. Where the S3 documentation is silent, this follows the service's actual behaviour.
 
 use super::translate::timestamp;
 use crate::errors::{self, Rejection};
@@ -13,15 +13,15 @@ use tenfour_ops::lifecycle::{Expiration, Filter, FilterForm, Lifecycle, Noncurre
 use tenfour_types::limits::KEY_BYTES_MAX;
 use time::OffsetDateTime;
 
-/// Most rules of a bucket.
+/// Maximum number of rules per bucket.
 const RULES_MAX: usize = 1000;
-/// Longest id of a rule, characters.
+/// Maximum length of a rule id, in characters.
 const ID_MAX: usize = 255;
-/// Largest size that a filter can name, bytes.
+/// Maximum object size in a filter, in bytes.
 const SIZE_MAX: u64 = 1_099_511_627_776_000;
 const DAY_SECONDS: i64 = 86_400;
 
-/// Whether a rule has an action.
+/// Tests whether a rule has a particular action.
 type HasAction = fn(&Rule) -> bool;
 
 fn malformed(what: &str) -> Rejection {
@@ -39,7 +39,7 @@ fn invalid_argument(text: impl Into<std::borrow::Cow<'static, str>>) -> Rejectio
     errors::rejection(S3ErrorCode::InvalidArgument, text)
 }
 
-/// The rules that a client gives, if they can be so.
+/// Validates and converts the rules of a lifecycle configuration.
 pub(super) fn parse_rules(input: BucketLifecycleConfiguration) -> Result<Vec<Rule>, Rejection> {
     if input.rules.is_empty() || input.rules.len() > RULES_MAX {
         return Err(malformed(&format!("a configuration must have 1 to {RULES_MAX} rules")));
@@ -176,7 +176,7 @@ fn check_filter(filter: &Filter) -> Result<(), Rejection> {
     }
 }
 
-/// Refuses a filter by tags or sizes for what has neither.
+/// Rejects tag and size filters for actions whose targets have no tags or size.
 fn require_prefix_only(filter: &Filter, action: &str) -> Result<(), Rejection> {
     if !filter.tags.is_empty() {
         return Err(invalid(format!("{action} cannot be specified with Tags.")));
@@ -238,7 +238,7 @@ fn abort_days(input: &AbortIncompleteMultipartUpload, filter: &Filter) -> Result
     positive(days, "DaysAfterInitiation", ACTION)
 }
 
-/// Rules of the older form stand alone, and no two of them do the same to one object.
+/// Checks that legacy (V1) rules are not mixed with filter rules, and that no two legacy rules apply the same action to overlapping prefixes.
 fn check_forms(rules: &[Rule]) -> Result<(), Rejection> {
     let is_legacy = |rule: &Rule| rule.filter.form == FilterForm::Rule;
     let first_is_legacy = rules.first().is_some_and(is_legacy);
@@ -261,7 +261,7 @@ fn check_forms(rules: &[Rule]) -> Result<(), Rejection> {
         let rules = rules.iter().filter(|rule| rule.is_enabled && has(rule));
         let mut prefixes: Vec<&str> = rules.filter_map(|rule| rule.filter.prefix.as_deref()).collect();
         prefixes.sort_unstable();
-        // What begins with another one stands right behind it, or behind more of the kind.
+        // After sorting, any overlap shows up between adjacent prefixes.
         if let Some([one, other]) = prefixes.array_windows().find(|[one, other]| other.starts_with(one)) {
             let text =
                 format!("Found overlapping prefixes '{one}' and '{other}' for same action type '{action}'");
@@ -271,7 +271,7 @@ fn check_forms(rules: &[Rule]) -> Result<(), Rejection> {
     Ok(())
 }
 
-/// The rules as they were given.
+/// Converts stored rules back to the form in which they were submitted.
 pub(super) fn rules_to_dto(lifecycle: &Lifecycle) -> Vec<LifecycleRule> {
     lifecycle.rules.iter().map(rule_to_dto).collect()
 }
@@ -339,7 +339,7 @@ mod tests {
             .expect("a configuration")
     }
 
-    /// With an id and a status.
+    /// Wraps `rest` in a rule with an id and a status.
     fn rule(rest: &str) -> String {
         format!("<Rule><ID>a</ID><Status>Enabled</Status>{rest}</Rule>")
     }

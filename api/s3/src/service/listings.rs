@@ -1,4 +1,4 @@
-//! Listings of objects, by both forms of the request; of uploads; of parts.
+//! Handlers for ListObjects (V1 and V2), ListMultipartUploads and ListParts.
 
 use super::operations::{Operations, access_request};
 use super::translate::{self, ChecksumFields, algorithm, checksum_type, etag, timestamp};
@@ -17,7 +17,7 @@ use tenfour_ops::encryption::check_checksum_access;
 use tenfour_ops::listing::{self, PageRequest};
 use tenfour_ops::{upload, upload_listing};
 
-/// How keys are written in an answer.
+/// Whether keys are URL-encoded in a response.
 #[derive(Clone, Copy)]
 pub(super) struct KeyEncoding {
     encoded: bool,
@@ -44,11 +44,11 @@ impl KeyEncoding {
     }
 }
 
-/// A page, as answers have it.
+/// A listing page converted for the response.
 struct RenderedPage {
     contents: Vec<Object>,
     prefixes: Vec<CommonPrefix>,
-    /// What the next page comes after.
+    /// The marker for the next page, if the listing is truncated.
     next: Option<String>,
 }
 
@@ -176,7 +176,7 @@ impl Operations {
         Ok(self.owner_of(&bucket))
     }
 
-    /// The user who will own the uploaded object. With ACLs disabled, that is the bucket's owner.
+    /// Returns the user who will own the uploaded object. With ACLs disabled, that is the bucket's owner.
     fn uploader(
         &self,
         access: &tenfour_ops::requester::AccessRequest,
@@ -191,7 +191,7 @@ impl Operations {
         attributes.owner().filter(|_| has_acls).map_or_else(|| bucket_owner.clone(), |id| self.user(id))
     }
 
-    /// The user who started an upload, which is recorded unless that is the upload's owner.
+    /// Returns the user who started an upload. That user is recorded only if different from the upload's owner.
     fn initiator(&self, upload: &tenfour_types::Headers, owner: &Owner) -> Initiator {
         let Owner { id, display_name } =
             upload::initiator(upload).map_or_else(|| owner.clone(), |id| self.user(&id));

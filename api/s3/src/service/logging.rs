@@ -1,4 +1,4 @@
-//! Logs of requests to a bucket, written into a bucket: the operations that set where to.
+//! Handlers for a bucket's server access logging configuration.
 
 use super::operations::{Operations, access_request};
 use super::settings::malformed;
@@ -17,11 +17,11 @@ use tenfour_ops::requester::{AccessRequest, LogDelivery};
 use tenfour_ops::transfer::Authorise as _;
 use tenfour_ops::{OpError, buckets, condition_keys, now_ms};
 
-/// There has to be room for the time behind it.
+/// Leaves space in the key for the timestamp that follows the prefix.
 const PREFIX_BYTES_MAX: usize = 800;
 
 impl Operations {
-    /// The answer of a bucket without logs is empty.
+    /// Returns an empty status if logging is disabled.
     pub(super) async fn on_get_bucket_logging(
         &self,
         request: S3Request<GetBucketLoggingInput>,
@@ -32,7 +32,7 @@ impl Operations {
         Ok(S3Response::new(GetBucketLoggingOutput { logging_enabled: target.map(target_to_dto) }))
     }
 
-    /// An empty status ends them.
+    /// An empty status disables logging.
     pub(super) async fn on_put_bucket_logging(
         &self,
         request: S3Request<PutBucketLoggingInput>,
@@ -56,15 +56,13 @@ impl Operations {
         Ok(S3Response::new(PutBucketLoggingOutput::default()))
     }
 
-    /// What this gateway does by a setting that was just changed, without asking for the newest one, it does by that from now on. Others notice it
-    /// with their next request. Nothing is lost if it fails.
+    /// Refreshes the cached configuration, so that this gateway applies a changed setting at once. Other gateways notice with their next request. Failure is harmless.
     pub(super) async fn refresh_config(&self) {
         drop(self.backend.refresh_config().await);
     }
 }
 
-/// The target must have the same owner, and must not deny log delivery. That alone keeps no team out, since root owns the buckets of all IAM
-/// users: the target must also allow log delivery, or the requester must be allowed to write the logs itself.
+/// Validates the target bucket. It must have the same owner, and must not deny log delivery. That alone does not isolate teams, since root owns the buckets of all IAM users, so the target must also allow log delivery, or the requester must be allowed to write the logs.
 fn check_target(
     config: &Config,
     access: &AccessRequest,
@@ -84,7 +82,7 @@ fn check_target(
         .requester()
         .access_request(bucket.name.clone(), None)
         .for_actions(&[PUT_OBJECT], Some(key.as_str()));
-    // The headers of this request say nothing about the log objects.
+    // This request's headers do not apply to the log objects.
     let write = write.replacing_condition_keys(
         &["s3:x-amz-", "s3:requestobjecttag", "s3:object-lock-", "s3:if-"],
         condition_keys::from_operation("PutObject"),

@@ -1,5 +1,4 @@
-//! The S3 operations as the library calls them. Each is a line here; what it does is in the files beside this one. An
-//! operation that is not here is answered with 501 by the library.
+//! Implements the s3s `S3` trait by delegating each operation to a handler in a submodule. s3s responds with 501 to operations that are not listed here.
 
 mod acls;
 mod attributes;
@@ -32,7 +31,7 @@ pub use operations::Operations;
 use s3s::dto;
 use s3s::{S3, S3Request, S3Response, S3Result};
 
-/// Operations in a line each: their name in the trait, what answers them, input and output. They are written as `async_trait` writes them.
+/// Defines one trait method per line, from its name, handler, input and output, in the form that `async_trait` generates.
 macro_rules! operations {
     ($($name:ident = $answer:ident($($with:expr)?): $input:ident -> $output:ident;)*) => {$(
         fn $name<'this, 'answer>(

@@ -1,4 +1,4 @@
-//! Which changes of a bucket are told to whom.
+//! Handlers for a bucket's event notification configuration.
 
 use super::operations::{Operations, access_request};
 use crate::errors::{self, Rejection, s3};
@@ -18,7 +18,7 @@ use tenfour_ops::requester::RequestContext;
 use tenfour_ops::{buckets, now_ms};
 
 impl Operations {
-    /// The answer of a bucket without one is empty.
+    /// Returns an empty configuration if the bucket has none.
     pub(super) async fn on_get_bucket_notification_configuration(
         &self,
         request: S3Request<GetBucketNotificationConfigurationInput>,
@@ -36,7 +36,7 @@ impl Operations {
         Ok(S3Response::new(output))
     }
 
-    /// Each target has to take a test event first, as with S3, unless the client does not want that.
+    /// As in S3, each target must first accept a test event, unless the client skips destination validation.
     pub(super) async fn on_put_bucket_notification_configuration(
         &self,
         request: S3Request<PutBucketNotificationConfigurationInput>,
@@ -59,7 +59,7 @@ impl Operations {
         Ok(S3Response::new(PutBucketNotificationConfigurationOutput::default()))
     }
 
-    /// The targets that rules name, each once.
+    /// Returns the distinct targets that the rules name. Fails if one is not configured.
     fn targets(&self, notification_rules: &NotificationRules) -> Result<BTreeSet<String>, Rejection> {
         let known = self.backend.event_targets();
         let target = |rule: &Rule| match parse_arn(&rule.arn) {

@@ -1,4 +1,4 @@
-//! Objects: put, delete, copy.
+//! Handlers for PutObject, DeleteObject, DeleteObjects and CopyObject.
 
 use super::encryption::to_header_map;
 use super::operations::{DEFAULT_CHECKSUM, Operations, access_request, header, requester};
@@ -182,7 +182,7 @@ impl Operations {
             replaces_metadata || replaces_tags || input.storage_class.is_some() || origin.version.is_some();
         let changes = changes || requested_encryption.is_some() || input.checksum_algorithm.is_some();
         let is_in_place = origin.key == key && origin.access.bucket() == access.bucket();
-        // As in S3, the bucket's default encryption counts as if the request had asked for it.
+        // As in S3, the bucket's default encryption counts as if the request had specified it.
         if !changes && is_in_place && self.setting(&access, bucket_default::DOCUMENT).await?.is_none() {
             let text = "This copy request is illegal because it is trying to copy an object to itself without changing \
                         the object's metadata, storage class, website redirect location or encryption attributes.";
@@ -252,8 +252,7 @@ impl Operations {
         Ok(S3Response::with_headers(output, headers))
     }
 
-    /// Whether the cached policies allow a deletion. Unsigned requests are screened so, since each denial in
-    /// [`delete::many`] may query the metadata service.
+    /// Returns whether the cached policies allow a deletion. Screens unsigned requests, since each denial in [`delete::many`] may query the metadata service.
     fn may_delete(&self, access: &AccessRequest, name: &ObjectIdentifier) -> bool {
         let actions = actions::for_operation("DeleteObject", name.version_id.is_some()).unwrap_or_default();
         let access = access
@@ -262,7 +261,7 @@ impl Operations {
         access.check(&self.backend.config()).is_ok()
     }
 
-    /// Who copies tags reads them there and writes them here.
+    /// Copying tags requires permission to read them on the source and to write them on the destination.
     fn may_copy_tags(
         &self,
         origin: &CopyOrigin,
@@ -272,13 +271,13 @@ impl Operations {
         let config = self.backend.config();
         let read = actions::for_operation("GetObjectTagging", origin.version.is_some()).unwrap_or_default();
         let source = origin.access.with_object(Some(source_attributes.clone()));
-        // These are the new object's, whatever is there now.
+        // The tags belong to the new object, so ignore any existing destination object.
         read.iter().all(|action| source.also_allows(&config, action))
             && access.with_object(None).also_allows(&config, "s3:PutObjectTagging")
     }
 }
 
-/// What a copy reads: all of it, unconditionally.
+/// Describes the source of a copy, initially as the whole object and without conditions.
 pub(super) fn origin<T>(request: &S3Request<T>, source: &CopySource) -> S3Result<CopyOrigin> {
     let CopySource::Bucket { bucket, key, version_id } = source else {
         return Err(s3(errors::not_implemented("An access point as the source of a copy")));
@@ -303,7 +302,7 @@ fn precondition(input: &PutObjectInput) -> S3Result<Precondition> {
     translate::precondition(input.if_match.as_ref(), input.if_none_match.as_ref()).map_err(s3)
 }
 
-/// Whether a request's headers name a checksum of its own choice.
+/// Returns whether the request's headers select a checksum algorithm.
 pub(super) fn has_checksum_header(headers: &HeaderMap) -> bool {
     ExpectedDigests::from_headers(headers).is_ok_and(|expected| expected.kind().is_some())
 }
@@ -323,7 +322,7 @@ fn deletion(name: &ObjectIdentifier, bypass_governance: bool) -> Result<Deletion
     })
 }
 
-/// What was deleted, as an answer names it.
+/// Builds the response entry for a deleted object.
 fn to_deleted_object(name: ObjectIdentifier, Deleted { version_id, is_marker }: Deleted) -> DeletedObject {
     DeletedObject {
         key: echoable(&name.key),

@@ -1,4 +1,4 @@
-//! What every operation stands on: the backend, who sent a request and for which bucket, and the bytes that it brings.
+//! Shared state and helpers of the S3 handlers: the backend, the requester, the access request and the request body.
 
 use crate::body::expected::ExpectedDigests;
 use crate::body::payload::{BodySource, RawBody};
@@ -20,13 +20,13 @@ use tenfour_ops::transfer::{SourceError, WriteError};
 use tenfour_types::ChecksumKind;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
-/// What an object keeps when its creator names no checksum.
+/// The checksum stored with an object if the client specifies none.
 pub(super) const DEFAULT_CHECKSUM: ChecksumKind = ChecksumKind::Crc64Nvme;
 
-/// Objects that are received at once from clients who signed nothing, where policies let them: they may be anybody.
+/// Maximum number of concurrent anonymous uploads. Where policies allow them, anyone can send them.
 const ANONYMOUS_UPLOADS_MAX: usize = 32;
 
-/// The operations, over a backend. Copies take turns, also those of its clones.
+/// The S3 operation handlers. Clones share the limit on concurrent copies.
 #[derive(Clone)]
 pub struct Operations {
     pub(super) backend: Arc<dyn Backend>,
@@ -40,7 +40,6 @@ pub struct Operations {
 }
 
 impl Operations {
-    /// Over a backend.
     pub fn new(backend: Arc<dyn Backend>, rules: &RequestRules, tokens: Arc<TokenService>) -> Self {
         let copies = Arc::new(CopyLimiter::new(backend.memory_bytes()));
         let (region, is_tls) = (rules.region.as_str().into(), rules.is_tls);
@@ -49,7 +48,7 @@ impl Operations {
         Self { backend, region, domain, is_tls, copies, tokens, lifecycle: Arc::default(), anonymous_uploads }
     }
 
-    /// The turn of somebody who sends an object; only who signed nothing may have to wait for one.
+    /// Takes a permit for an anonymous upload, or fails with `SlowDown` if none is free. Signed uploads need no permit.
     pub(super) fn upload_permit(&self, access: &AccessRequest) -> S3Result<Option<SemaphorePermit<'_>>> {
         if !access.requester().is_anonymous() {
             return Ok(None);
@@ -57,17 +56,17 @@ impl Operations {
         self.anonymous_uploads.try_acquire().map(Some).map_err(|_| s3(slow_down()))
     }
 
-    /// The owner of a bucket, as answers name it.
+    /// Returns a bucket's owner as a response DTO.
     pub(super) fn owner_of(&self, bucket: &Bucket) -> Owner {
         self.user(&bucket.owner)
     }
 
-    /// The user with this canonical id, as responses name it.
+    /// Returns the user with this canonical id as a response DTO.
     pub(super) fn user(&self, id: &str) -> Owner {
         owner(id, self.backend.config().users.get(id).map_or("", |user| user.display_name.as_str()))
     }
 
-    /// The URL of a request, without its query, as its sender wrote it. A proxy in front may speak TLS where this server does not.
+    /// Reconstructs the URL that the client used, without its query. A proxy may have terminated TLS.
     pub(super) fn url<T>(&self, request: &S3Request<T>) -> String {
         let forwarded =
             header(request, "x-forwarded-proto").filter(|scheme| ["http", "https"].contains(scheme));
@@ -76,18 +75,18 @@ impl Operations {
     }
 }
 
-/// Who sent a request: the check before its body left it there.
+/// Returns the requester, which the access check stored in the request's extensions.
 pub(super) fn requester<T>(request: &S3Request<T>) -> S3Result<Requester> {
     let requester = request.extensions.get::<Requester>().cloned();
     requester.ok_or_else(|| s3(errors::rejection(S3ErrorCode::AccessDenied, "Access Denied")))
 }
 
-/// A header of a request, when it is text.
+/// Returns a request header, if it is valid text.
 pub(super) fn header<'a, T>(request: &'a S3Request<T>, name: &str) -> Option<&'a str> {
     request.headers.get(name).and_then(|value| value.to_str().ok())
 }
 
-/// Who sent a request, for which bucket, and what for: as it was decided before its body was read.
+/// Returns the access request that was authorised before the body was read, or builds one for `bucket`.
 pub(super) fn access_request<T>(request: &S3Request<T>, bucket: &str) -> S3Result<AccessRequest> {
     if let Some(access) =
         request.extensions.get::<AccessRequest>().filter(|access| access.bucket().as_str() == bucket)
@@ -98,7 +97,7 @@ pub(super) fn access_request<T>(request: &S3Request<T>, bucket: &str) -> S3Resul
     Ok(requester(request)?.access_request(bucket, header(request, "x-amz-expected-bucket-owner")))
 }
 
-/// The bytes that a request brings. `kept` are the kinds of checksums that are wanted when the client chose none.
+/// Opens the request body, and also returns whether it has signed chunks. `default_kinds` are the checksums to compute if the client chose none.
 pub(super) fn open_body<T>(
     request: &S3Request<T>,
     default_kinds: &[ChecksumKind],
@@ -111,11 +110,11 @@ pub(super) fn open_body<T>(
         let source = body.open(expected, requester.secret_key(), date, default_kinds)?;
         Some((source, body.has_signed_chunks()))
     });
-    // A path that our guard did not take for an object's.
+    // Request validation did not recognise the path as an object's.
     opened.ok_or_else(|| s3(errors::rejection(S3ErrorCode::InvalidURI, "Couldn't parse the specified URI.")))
 }
 
-/// A write's error; the signature of a chunk is not that of the payload.
+/// Converts a write error, distinguishing a bad chunk signature from a payload hash mismatch.
 pub(super) fn write_error(error: WriteError, has_signed_chunks: bool) -> S3Error {
     if has_signed_chunks && matches!(error, WriteError::Source(SourceError::SignatureMismatch)) {
         let text = "The signature of a chunk or of the trailers does not match the calculated signature.";
@@ -124,7 +123,7 @@ pub(super) fn write_error(error: WriteError, has_signed_chunks: bool) -> S3Error
     s3(error)
 }
 
-/// A user, as answers name it.
+/// Builds the `Owner` DTO for a user.
 pub(super) fn owner(id: &str, display_name: &str) -> Owner {
     Owner {
         id: Some(id.to_owned()),

@@ -1,4 +1,4 @@
-//! Who owns the objects of a bucket, and whether there are access control lists.
+//! Handlers for a bucket's ownership controls, which determine who owns its objects and whether ACLs are enabled.
 
 use super::operations::{Operations, access_request};
 use super::settings::{REMOVED, malformed};
@@ -14,7 +14,7 @@ use tenfour_ops::buckets;
 use tenfour_ops::stored_acls::{OWNERSHIP, bucket_acl, ownership};
 use tenfour_ops::transfer::Authorise as _;
 
-/// The ownership that a new bucket is to have, by the header that names it.
+/// Parses the `x-amz-object-ownership` header of CreateBucket.
 pub(super) fn parse_ownership(name: Option<&str>) -> Result<Option<Ownership>, Rejection> {
     let invalid = || errors::rejection(S3ErrorCode::InvalidArgument, "Invalid x-amz-object-ownership header");
     name.map(|name| Ownership::from_name(name).ok_or_else(invalid)).transpose()

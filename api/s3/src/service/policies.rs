@@ -1,4 +1,4 @@
-//! Policies of buckets, and whether they let everybody in.
+//! Handlers for bucket policies and their public status.
 
 use super::operations::{Operations, access_request};
 use crate::errors::{self, Rejection, s3};
@@ -15,11 +15,11 @@ use tenfour_ops::requester::{POLICY, PublicAccess, StoredPolicy, directory};
 use tenfour_ops::stored_acls;
 use tenfour_ops::transfer::Authorise as _;
 
-/// Longest policy of a bucket, bytes (the S3 limit).
+/// Maximum size of a bucket policy (the S3 limit).
 const POLICY_BYTES_MAX: usize = 20 << 10;
 
 impl Operations {
-    /// As it was put, unless one of its principals was renamed or deleted since.
+    /// Returns the policy as submitted, unless one of its principals has since been renamed or deleted.
     pub(super) async fn on_get_bucket_policy(
         &self,
         request: S3Request<GetBucketPolicyInput>,
@@ -33,7 +33,7 @@ impl Operations {
         Ok(S3Response::new(GetBucketPolicyOutput { policy: Some(policy) }))
     }
 
-    /// Whether the bucket's policy or ACL is public, regardless of its public access block.
+    /// Reports whether the bucket's policy or ACL is public, regardless of its public access block.
     pub(super) async fn on_get_bucket_policy_status(
         &self,
         request: S3Request<GetBucketPolicyStatusInput>,
@@ -49,7 +49,7 @@ impl Operations {
         Ok(S3Response::new(GetBucketPolicyStatusOutput { policy_status }))
     }
 
-    /// In force on every gateway with the answer.
+    /// The policy is in effect on every gateway by the time the response is sent.
     pub(super) async fn on_put_bucket_policy(
         &self,
         request: S3Request<PutBucketPolicyInput>,

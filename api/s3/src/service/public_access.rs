@@ -1,4 +1,4 @@
-//! Whether policies and lists of grants may let everybody into a bucket.
+//! Handlers for a bucket's public access block, which restricts public policies and ACLs.
 
 use super::operations::{Operations, access_request};
 use super::settings::{REMOVED, parse_document, serialize_document};
@@ -55,7 +55,7 @@ impl Operations {
     }
 }
 
-/// As a new bucket has it.
+/// The default for a new bucket.
 fn all_blocked() -> PublicAccessBlockConfiguration {
     PublicAccessBlockConfiguration {
         block_public_acls: Some(true),

@@ -1,8 +1,8 @@
-//! Bodies that do not come or go in HTTP: what a request with `x-amz-rdma-token`, or another vendor's header for it, is served with.
+//! Transfers bodies by RDMA for requests with `x-amz-rdma-token` or another vendor's equivalent header.
 //!
-//! Three operations have a data path by RDMA: GetObject, PutObject and UploadPart. Every other one ignores the header.
+//! Only GetObject, PutObject and UploadPart have an RDMA data path. All other operations ignore the header.
 //!
-//! Invariant: a PUT or a part that names memory and has no body is stored from that memory, or not at all.
+//! Invariant: a PUT or part upload with a memory descriptor and no HTTP body is stored from that memory, or not at all.
 
 use super::operations::{Operations, open_body, requester, write_error};
 use crate::body::expected::ExpectedDigests;
@@ -27,23 +27,23 @@ use tenfour_types::ChecksumKind;
 use tenfour_types::rdma_token::Token;
 use tenfour_types::rdma_token::headers::{BYTES_TRANSFERRED, REPLY, TOKEN};
 
-/// Says why a body went over HTTP though the client named memory for it.
+/// Response header that explains why a body was transferred over HTTP despite an RDMA descriptor.
 const REASON: HeaderName = HeaderName::from_static("x-tenfour-rdma-reason");
 
-/// The descriptor of Dell's benchmark tool.
+/// The header in which Dell's benchmark tool sends its descriptor.
 const META_TOKEN: &str = "x-amz-meta-rdma-token";
 
-/// What carries a body.
+/// How a body is transferred.
 pub(super) enum BodyTransport {
-    /// HTTP, as nothing else was asked for.
+    /// HTTP; the request has no RDMA descriptor.
     Http,
-    /// HTTP, though memory was named, and why.
+    /// HTTP, because the RDMA descriptor was declined for this reason.
     Declined(String),
     /// RDMA, to or from this memory.
     Rdma(TokenMemory),
 }
 
-/// What a request asks for.
+/// Determines the requested body transport from the headers.
 pub(super) fn body_transport(headers: &HeaderMap) -> S3Result<BodyTransport> {
     if let Some(value) = headers.get(TOKEN) {
         return parse_descriptor(value);
@@ -57,7 +57,7 @@ pub(super) fn body_transport(headers: &HeaderMap) -> S3Result<BodyTransport> {
     })
 }
 
-/// Another vendor's RDMA header. Its clients ignore `x-amz-rdma-reply`, and take any success for a finished transfer.
+/// Finds another vendor's RDMA header. Such clients ignore `x-amz-rdma-reply`, and treat any success as a completed transfer.
 fn foreign_descriptor(headers: &HeaderMap) -> Option<(&HeaderName, &HeaderValue)> {
     let is_rdma =
         |name: &str| name == META_TOKEN || name.contains("-rdma-") && !name.starts_with(USER_PREFIX);
@@ -85,7 +85,7 @@ fn parse_descriptor(value: &HeaderValue) -> S3Result<BodyTransport> {
     })
 }
 
-/// Says so in the answer.
+/// Adds the response headers that report a declined RDMA transfer.
 fn add_declined_headers(headers: &mut HeaderMap, reason: &str) {
     headers.insert(REPLY, HeaderValue::from_static("501"));
     if let Ok(reason) = HeaderValue::from_str(reason) {
@@ -93,7 +93,7 @@ fn add_declined_headers(headers: &mut HeaderMap, reason: &str) {
     }
 }
 
-/// What an answer says of bytes that were moved.
+/// Counts a completed RDMA transfer's bytes, and returns its response headers.
 pub(crate) fn transfer_headers(
     counters: &TokenCounters,
     status: &'static str,
@@ -108,7 +108,7 @@ pub(crate) fn transfer_headers(
     headers
 }
 
-/// Counts what is refused.
+/// Counts a declined or failed RDMA transfer.
 pub(crate) fn count_rejection(counters: &TokenCounters, error: &errors::Rejection) {
     let counter = match error.code() {
         "RDMANotSupported" => &counters.declined,
@@ -119,8 +119,7 @@ pub(crate) fn count_rejection(counters: &TokenCounters, error: &errors::Rejectio
 }
 
 impl Operations {
-    /// Stores the body of a request, wherever it is. `stored_kinds` are the kinds of checksums that are wanted when the client chose none. With it
-    /// come the headers of the answer that say what carried it.
+    /// Stores a request's body, received over HTTP or RDMA. Also returns the response headers that report the transport. `default_kinds` are the checksums to compute if the client chose none.
     pub(super) async fn store<T>(
         &self,
         request: &S3Request<T>,
@@ -137,7 +136,7 @@ impl Operations {
             BodyTransport::Declined(reason) if is_empty => {
                 return Err(s3(self.count_error(TransferError::NotSupported(reason))));
             }
-            // Clients of cuObject may bring both.
+            // cuObject clients may send both a descriptor and a body.
             BodyTransport::Rdma(memory) if !memory.is_connected() => {
                 Some("The request has an HTTP body, which was stored instead.".to_owned())
             }
@@ -194,8 +193,7 @@ impl Operations {
         Ok((stored, headers))
     }
 
-    /// Writes an object, or a range of it, into the client's memory; the answer's headers become those of an answer without a body. Where that is not
-    /// supported, the result says why, and the object is still to be sent.
+    /// Writes an object or range into the client's memory, and adjusts `headers` for an empty body. If the transfer is not supported, returns the reason, and the caller must still send the data.
     pub(super) async fn deliver<T>(
         &self,
         request: &S3Request<T>,
@@ -216,7 +214,7 @@ impl Operations {
         Ok(None)
     }
 
-    /// Prepares a GET that named memory to be served over HTTP instead, or fails if its client would not notice that.
+    /// Prepares to serve a GET with an RDMA descriptor over HTTP instead. Fails if the client would not notice the fallback.
     pub(super) fn fall_back_to_http<T>(
         &self,
         request: &S3Request<T>,
@@ -238,7 +236,7 @@ impl Operations {
     }
 }
 
-/// The signature must not speak of other bytes than those that are stored, or of none but in truth.
+/// Checks that the payload is unsigned or signed as empty, so that the signature does not claim bytes other than those stored.
 fn check_no_body<T>(request: &S3Request<T>) -> S3Result<()> {
     let Some(body) = request.extensions.get::<RawBody>() else {
         return Err(s3(errors::rejection(S3ErrorCode::InvalidURI, "Couldn't parse the specified URI.")));

@@ -1,7 +1,6 @@
-//! The control requests of S3 over RDMA by HTTP headers: connect and disconnect, prepare, ready and cancel.
+//! Control requests of S3 over RDMA: connect, disconnect, prepare, ready and cancel. Their arguments are HTTP headers.
 //!
-//! Their paths name no bucket, so they go to a service of their own, which takes any path and ends here; the signature is verified there as
-//! everywhere, over every `x-amz-*` header, and sessions are the signer's. What each does is in `tenfour_api_rdma::token`.
+//! Their paths name no bucket, so a dedicated s3s service accepts any path and routes it here. That service verifies the signature as usual, over every `x-amz-*` header, and sessions belong to the signer. The operations are implemented in `crate::rdma::token`.
 
 use super::rdma_body::{count_rejection, transfer_headers};
 use super::translate;
@@ -35,7 +34,7 @@ use tenfour_types::rdma_token::headers::{
 };
 use tenfour_types::{ChecksumKind, Headers, ObjectKey, UploadId, VersionRef};
 
-/// Takes paths that name no bucket.
+/// Disables bucket name validation, since control paths name no bucket.
 pub struct AnyBucketName;
 
 impl NameValidation for AnyBucketName {
@@ -44,13 +43,13 @@ impl NameValidation for AnyBucketName {
     }
 }
 
-/// Answers control requests.
+/// The s3s route that handles control requests.
 pub struct ControlRoute {
     backend: Arc<dyn Backend>,
     tokens: Arc<TokenService>,
 }
 
-/// An answer without a body.
+/// A response without a body.
 struct ControlResponse {
     status: StatusCode,
     headers: HeaderMap,
@@ -68,7 +67,7 @@ impl ControlResponse {
     }
 }
 
-/// A header that comes once.
+/// Header lookup that treats a repeated header as absent.
 struct SingleHeaders<'a>(&'a HeaderMap);
 
 impl HeaderLookup for SingleHeaders<'_> {
@@ -107,7 +106,6 @@ impl S3Route for ControlRoute {
 }
 
 impl ControlRoute {
-    /// Over a backend.
     pub fn new(backend: Arc<dyn Backend>, tokens: Arc<TokenService>) -> Self {
         Self { backend, tokens }
     }
@@ -135,7 +133,7 @@ impl ControlRoute {
                 "An RDMA control request must not have a body.",
             ));
         }
-        // So a checksum in its headers is that of nothing, and not of the memory.
+        // The body is empty, so a checksum header must match empty data; it does not describe the RDMA memory.
         verify(b"", &ExpectedDigests::from_headers(&request.headers)?, &[])?;
         match path {
             CONNECT_PATH => {
@@ -266,7 +264,7 @@ impl ControlRoute {
         Ok((transfer_headers(counters, "200", bytes, stored.transports), etag))
     }
 
-    /// The kind of checksum that parts of an upload have, and how they are encrypted.
+    /// Returns the checksum kind and encryption for parts of an upload.
     async fn part_settings(
         &self,
         access: &AccessRequest,
@@ -279,14 +277,14 @@ impl ControlRoute {
     }
 }
 
-/// What a transfer is for.
+/// The object or part that a transfer reads or writes.
 struct TransferTarget {
     bucket: String,
     key: ObjectKey,
     part: Option<(UploadId, u32)>,
-    /// Of a GET.
+    /// The version to read, for a GET.
     version: Option<VersionRef>,
-    /// As the client named it.
+    /// The version id as the client sent it.
     version_id: Option<String>,
 }
 
@@ -341,7 +339,7 @@ impl TransferTarget {
     }
 }
 
-/// What is wrong with the words of a control request.
+/// Maps a parse error of a control request to an S3 error.
 fn control_error(error: ControlError) -> Rejection {
     let text = format!("{error}.");
     match error {
@@ -356,7 +354,7 @@ fn control_error(error: ControlError) -> Rejection {
     }
 }
 
-/// Clients of `hipobj-rc-v2` take a 501 for what it is by this mark.
+/// Adds the header by which `hipobj-rc-v2` clients recognise a 501 as "unsupported".
 fn with_unsupported_marker(error: Rejection) -> Rejection {
     if error.status() == Some(501) { error.header(PROTOCOL_STATUS, "unsupported") } else { error }
 }

@@ -1,4 +1,4 @@
-//! Objects: get and head.
+//! Handlers for GetObject and HeadObject.
 
 use super::encryption::to_header_map;
 use super::operations::{Operations, access_request, header};
@@ -24,7 +24,7 @@ use tenfour_ops::transfer::{OpenObject, ReadError, ReadRange, Sink};
 use tenfour_ops::{checksum, reading};
 use tenfour_types::ObjectKey;
 
-/// Headers of the answer that a query may replace.
+/// Response headers, and the query parameters that override them.
 const OVERRIDABLE_HEADERS: [(&str, &str); 6] = [
     ("content-type", "response-content-type"),
     ("content-language", "response-content-language"),
@@ -34,7 +34,7 @@ const OVERRIDABLE_HEADERS: [(&str, &str); 6] = [
     ("content-encoding", "response-content-encoding"),
 ];
 
-/// What is asked for, and on which conditions.
+/// Builds a read request from the version, range and conditions.
 fn build_read_request<T>(
     request: &S3Request<T>,
     range: Option<Range>,
@@ -49,7 +49,7 @@ fn build_read_request<T>(
     Ok(ReadRequest { version, range: requested, conditions, if_range, key, checksums: false })
 }
 
-/// The object, or 304.
+/// Returns the opened object, or a 304 error.
 fn opened(opened: ReadOutcome) -> S3Result<(ReadRange, OpenObject)> {
     match opened {
         ReadOutcome::Reading(requested, object) => Ok((requested, object)),
@@ -96,7 +96,7 @@ impl Operations {
         let subject = Subject::new(&input.key, manifest.size, &attributes, manifest.modified_ms);
         self.add_expiration_header(&mut headers, &access, read_request.version, &subject);
         headers.extend(transport(transports));
-        // The library sets 206 by this field; its value is that of ours.
+        // s3s responds with 206 if this output field is set, so copy our header into it.
         let content_range =
             headers.get("content-range").and_then(|value| value.to_str().ok()).map(str::to_owned);
         let (declined, is_delivered) = match transport_choice {
@@ -174,7 +174,7 @@ impl Operations {
         Ok(response)
     }
 
-    /// The checksum headers of one part of an object with a composite checksum. The manifest of such a read lists only that part.
+    /// Returns the checksum headers for one part of an object with a composite checksum. The manifest of such a read lists only that part.
     async fn part_checksum(
         &self,
         access: &AccessRequest,
@@ -221,7 +221,7 @@ fn not_modified(ObjectMetadata { manifest, attributes, version_id }: &ObjectMeta
     error
 }
 
-/// The range to name in the answer: none when the whole object was asked for, or there is no byte to name.
+/// Returns the range for `Content-Range`, or `None` if the whole object was requested or the object is empty.
 fn response_range(requested: ReadRange, range: (u64, u64), size: u64) -> Option<(u64, u64)> {
     match requested {
         ReadRange::Head | ReadRange::All => None,
@@ -230,7 +230,7 @@ fn response_range(requested: ReadRange, range: (u64, u64), size: u64) -> Option<
     }
 }
 
-/// The headers that a query replaces. Only who signs may: strangers would choose what a browser takes a public object for.
+/// Returns the response header overrides in the query. They require a signature; otherwise anyone could choose how a browser interprets a public object.
 fn header_overrides(uri: &Uri, requester: &Requester) -> S3Result<Vec<(&'static str, String)>> {
     let query = Query::parse(uri.query());
     let value = |parameter: &str| query.as_ref().and_then(|query| query.get(parameter)).map(str::to_owned);
@@ -244,13 +244,13 @@ fn header_overrides(uri: &Uri, requester: &Requester) -> S3Result<Vec<(&'static 
     Ok(replaced)
 }
 
-/// The bytes, the first of which are there before the head is sent: an object that cannot be read is answered with an error.
+/// Returns the body stream after reading its first chunk, so that an unreadable object gets an error status.
 async fn prefetched_stream(mut sink: Box<dyn Sink>) -> S3Result<StreamingBlob> {
     let first = sink.next().await.transpose().map_err(s3)?;
     Ok(stream(first, sink))
 }
 
-/// The bytes as they come; an error breaks the connection, since the length was announced.
+/// Streams the body. An error closes the connection, since the length has already been sent.
 fn stream(first: Option<Bytes>, sink: Box<dyn Sink>) -> StreamingBlob {
     let frames = futures::stream::unfold((first, Some(sink)), |(first, sink)| async move {
         let mut sink = sink?;

@@ -1,4 +1,4 @@
-//! Object lock: that of a bucket, and retention and legal holds of versions.
+//! Handlers for Object Lock: a bucket's configuration, and the retention and legal holds of versions.
 
 use super::operations::{Operations, access_request};
 use super::translate;
@@ -21,7 +21,7 @@ use tenfour_ops::transfer::ReadRange;
 use tenfour_ops::{amend, attributes, buckets, condition_keys, dates, retention};
 use tenfour_types::{Attributes, Retention, RetentionMode};
 
-/// Longest default retention (the S3 limit).
+/// Maximum default retention (the S3 limit).
 const DAYS_MAX: i32 = 36_500;
 const YEARS_MAX: i32 = 100;
 
@@ -130,7 +130,7 @@ impl Operations {
         Ok(S3Response::new(PutObjectLegalHoldOutput::default()))
     }
 
-    /// What belongs to a version in a bucket with object lock.
+    /// Returns a version's attributes. Fails unless the bucket has Object Lock.
     async fn lock_attributes(
         &self,
         access: &AccessRequest,
@@ -145,7 +145,7 @@ impl Operations {
     }
 }
 
-/// What is locked could not be sent again if it came damaged: S3 wants to know what it should be.
+/// Requires a checksum, as S3 does: a locked object that arrived corrupted could not be replaced.
 pub(super) fn require_checksum(headers: &HeaderMap) -> Result<(), Rejection> {
     let is_checksum = |name: &str| name.starts_with("x-amz-checksum-") || name == "content-md5";
     let trailer = headers.get("x-amz-trailer").and_then(|value| value.to_str().ok());
@@ -174,7 +174,7 @@ fn parse_mode(mode: &ObjectLockRetentionMode) -> Result<RetentionMode, Rejection
     attributes::parse_mode(mode.as_str()).map_err(|_| malformed())
 }
 
-/// The retention that is asked for; an empty one removes what is there.
+/// Parses the requested retention. An empty one removes the current retention.
 fn parse_retention(input: ObjectLockRetention) -> Result<Option<Retention>, Rejection> {
     let (mode, until) = match (input.mode, input.retain_until_date) {
         (None, None) => return Ok(None),

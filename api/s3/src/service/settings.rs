@@ -1,5 +1,4 @@
-//! Settings of buckets that change nothing here: those that need no action are kept and told back, and the others are refused. What is unset is
-//! answered as S3 does, since tools that manage buckets ask for all of it.
+//! Handlers for bucket settings that have no effect here. Settings that need no action are stored and returned; the others are rejected. Unset settings get S3's responses, because bucket management tools query all of them.
 
 use super::operations::{Operations, access_request};
 use crate::errors::{self, Rejection, custom, s3};
@@ -17,10 +16,10 @@ use tenfour_ops::requester::AccessRequest;
 
 const ACCELERATE: &str = "accelerate";
 const PAYMENT: &str = "requestPayment";
-/// Stands for a setting that a new bucket has, and this one no longer.
+/// Stored value for a setting that new buckets have by default, but that was deleted from this one.
 pub(super) const REMOVED: &str = "";
 
-/// An answer that is always the same: code, status, text.
+/// A constant error response: code, status and message.
 pub(super) type FixedError = (&'static str, u16, &'static str);
 
 pub(super) const NO_WEBSITE: FixedError =
@@ -46,7 +45,7 @@ pub(super) const REPORTS_UNSUPPORTED: FixedError = (
 );
 
 impl Operations {
-    /// Answers so, whatever is asked.
+    /// Handler that always fails with the given error.
     pub(super) async fn rejected<I, O>(
         &self,
         (code, status, text): FixedError,
@@ -58,7 +57,7 @@ impl Operations {
         Err(s3(custom(code, status, text)))
     }
 
-    /// There is nothing to tell or to remove.
+    /// Handler that always succeeds with an empty response.
     pub(super) async fn empty_response<I: Send, O: Default>(
         &self,
         _: S3Request<I>,
@@ -118,7 +117,7 @@ impl Operations {
         Ok(S3Response::new(GetBucketRequestPaymentOutput { payer: Some(payer) }))
     }
 
-    /// Who pays makes no difference: there are no bills, and a bucket's owner alone reads it.
+    /// The setting is only stored, since there is no billing.
     pub(super) async fn on_put_bucket_request_payment(
         &self,
         request: S3Request<PutBucketRequestPaymentInput>,
@@ -140,7 +139,7 @@ pub(super) fn malformed(reason: &str) -> Rejection {
     )
 }
 
-/// A document that a bucket keeps.
+/// Parses a stored XML bucket setting.
 pub(super) fn parse_document<T: for<'xml> Deserialize<'xml>>(text: &str) -> Result<T, Rejection> {
     let read = T::deserialize(&mut Deserializer::new(text.as_bytes()));
     read.map_err(|error| {
@@ -151,7 +150,7 @@ pub(super) fn parse_document<T: for<'xml> Deserialize<'xml>>(text: &str) -> Resu
     })
 }
 
-/// A document as a bucket keeps it.
+/// Serialises a bucket setting as XML for storage.
 pub(super) fn serialize_document<T: Serialize>(value: &T) -> Result<String, Rejection> {
     let mut xml = Vec::new();
     let done = value.serialize(&mut Serializer::new(&mut xml)).map_err(|error| error.to_string());

@@ -1,4 +1,4 @@
-//! Tags of objects and buckets.
+//! Handlers for object and bucket tagging.
 
 use super::operations::{Operations, access_request};
 use super::settings::{parse_document, serialize_document};
@@ -19,7 +19,7 @@ use tenfour_ops::requester::AccessRequest;
 use tenfour_ops::transfer::ReadRange;
 use tenfour_ops::{amend, buckets, condition_keys};
 
-/// The document with a bucket's tags.
+/// Name of the bucket setting that holds its tags.
 pub(super) const TAGGING: &str = "tagging";
 
 impl Operations {
@@ -113,7 +113,7 @@ impl Operations {
     }
 }
 
-/// The tags of a document, checked.
+/// Validates a tag set, and converts it to key-value pairs.
 pub(super) fn tags(tagging: Tagging, limit: usize) -> Result<Vec<(String, String)>, Rejection> {
     let pair = |tag: Tag| Some((tag.key?, tag.value?));
     let tags: Option<Vec<_>> = tagging.tag_set.into_iter().map(pair).collect();
@@ -127,7 +127,7 @@ pub(super) fn tags(tagging: Tagging, limit: usize) -> Result<Vec<(String, String
     Ok(tags)
 }
 
-/// The document that a bucket keeps of its tags; `None` when it has none.
+/// Validates and serialises a bucket's tags. Returns `None` for an empty set.
 pub(super) fn bucket_tags(tagging: Tagging) -> Result<Option<String>, Rejection> {
     let has_any = !tags(tagging.clone(), BUCKET_TAGS_MAX)?.is_empty();
     has_any.then(|| serialize_document(&tagging)).transpose()

@@ -1,4 +1,4 @@
-//! Between the S3 library's types and ours.
+//! Conversions between s3s types and the gateway's types.
 
 use crate::body::expected::{parse, to_header_value};
 use crate::errors::{self, Rejection};
@@ -18,12 +18,12 @@ fn invalid(text: impl Into<std::borrow::Cow<'static, str>>) -> Rejection {
     errors::rejection(S3ErrorCode::InvalidArgument, text)
 }
 
-/// A key, checked.
+/// Validates an object key.
 pub fn key(key: &str) -> Result<ObjectKey, Rejection> {
     ObjectKey::new(key).map_err(|error| errors::rejection(S3ErrorCode::KeyTooLongError, error.to_string()))
 }
 
-/// A version's id. One that is empty is refused, and not taken for none: who removes a version would remove the object.
+/// Parses a version id. An empty id is rejected rather than ignored, because deleting that version would delete the object.
 pub fn version(text: Option<&str>) -> Result<Option<VersionRef>, Rejection> {
     if text == Some("") {
         return Err(invalid("Version id cannot be the empty string"));
@@ -31,12 +31,12 @@ pub fn version(text: Option<&str>) -> Result<Option<VersionRef>, Rejection> {
     text.map(|text| text.parse().map_err(|_| invalid("Invalid version id specified"))).transpose()
 }
 
-/// An upload's id; one that none could be is one that is not there.
+/// Parses an upload id. A malformed id is reported as `NoSuchUpload`.
 pub fn upload(text: &str) -> Result<UploadId, Rejection> {
     text.parse().map_err(|_| tenfour_ops::OpError::NoSuchUpload.into())
 }
 
-/// A part's number, 1 to 10,000.
+/// Validates a part number (1 to 10,000).
 pub fn part_number(number: i32) -> Result<u32, Rejection> {
     u32::try_from(number)
         .ok()
@@ -44,7 +44,7 @@ pub fn part_number(number: i32) -> Result<u32, Rejection> {
         .ok_or_else(|| invalid("Part number must be an integer between 1 and 10000, inclusive"))
 }
 
-/// A limit of a listing, 0 to 1,000.
+/// Validates a listing's page size, and caps it at 1,000.
 pub fn list_limit(value: Option<i32>, name: &str) -> Result<u32, Rejection> {
     let limit = u32::try_from(value.unwrap_or(1000));
     limit
@@ -52,22 +52,21 @@ pub fn list_limit(value: Option<i32>, name: &str) -> Result<u32, Rejection> {
         .map_err(|_| invalid(format!("Argument {name} must be an integer between 0 and 2147483647")))
 }
 
-/// An ETag for an answer.
 pub fn etag(etag: ETag) -> dto::ETag {
     dto::ETag::Strong(etag.to_string())
 }
 
-/// A time for an answer: whole seconds, as in headers. Clients that compare the two take any difference for another object.
+/// Converts a time for a response, truncated to whole seconds as in headers. Clients that compare the two treat any difference as a changed object.
 pub fn timestamp(ms: u64) -> Timestamp {
     Timestamp::from(date(ms / 1000 * 1000))
 }
 
-/// A second since 1970 that an object was modified in; one before that is none.
+/// Converts a modification time condition to Unix seconds. A time before 1970 matches no object.
 pub fn modified(time: Timestamp) -> u64 {
     u64::try_from(seconds(time)).unwrap_or(u64::MAX)
 }
 
-/// A size that an object may have; a negative one is none.
+/// Converts a size condition. A negative size matches no object.
 pub fn size(bytes: i64) -> u64 {
     u64::try_from(bytes).unwrap_or(u64::MAX)
 }
@@ -76,7 +75,7 @@ fn seconds(time: Timestamp) -> i64 {
     OffsetDateTime::from(time).unix_timestamp()
 }
 
-/// The ETags of a condition. The library takes a list for one ETag with quotes in it; none of ours has a comma.
+/// Parses the ETags of a condition. s3s treats a list as one ETag with embedded quotes; splitting at commas is safe because our ETags contain none.
 fn tag(condition: &ETagCondition) -> ETagMatch {
     let Some(listed) = condition.as_etag() else { return ETagMatch::Any };
     let one = |text: &str| {
@@ -86,7 +85,7 @@ fn tag(condition: &ETagCondition) -> ETagMatch {
     ETagMatch::OneOf(listed.value().split(',').filter_map(one).collect())
 }
 
-/// What a write is bound to by `If-Match` and `If-None-Match`.
+/// Converts `If-Match` and `If-None-Match` to a write precondition.
 pub fn precondition(
     matches: Option<&ETagCondition>,
     none_matches: Option<&ETagCondition>,
@@ -107,7 +106,7 @@ pub fn precondition(
     }
 }
 
-/// What a write is bound to by headers that the library does not read for it.
+/// Parses a write precondition from the headers, for operations where s3s does not.
 pub fn precondition_from_headers(headers: &HeaderMap) -> Result<Precondition, Rejection> {
     let read = |name: HeaderName| match headers.get(&name).filter(|value| !value.is_empty()) {
         None => Ok(None),
@@ -118,7 +117,7 @@ pub fn precondition_from_headers(headers: &HeaderMap) -> Result<Precondition, Re
     precondition(read(header::IF_MATCH)?.as_ref(), read(header::IF_NONE_MATCH)?.as_ref())
 }
 
-/// What a read is bound to.
+/// Converts the conditional headers of a read.
 pub fn conditions(
     matches: Option<&ETagCondition>,
     none_matches: Option<&ETagCondition>,
@@ -133,7 +132,7 @@ pub fn conditions(
     }
 }
 
-/// What a range is bound to, by `If-Range`: a strong ETag or a date. What is neither holds of no object.
+/// Parses `If-Range`: a strong ETag or a date. Any other value matches no object.
 pub fn if_range(text: &str) -> IfRange {
     let text = text.trim();
     let date = || Timestamp::parse(TimestampFormat::HttpDate, text).ok().map(seconds);
@@ -143,7 +142,7 @@ pub fn if_range(text: &str) -> IfRange {
     }
 }
 
-/// What part of an object is wanted, by `Range` or `partNumber`.
+/// Converts `Range` or `partNumber` to a read range.
 pub fn read_range(range: Option<Range>, part: Option<i32>) -> Result<ReadRange, Rejection> {
     match (range, part) {
         (None, None) => Ok(ReadRange::All),
@@ -159,7 +158,7 @@ pub fn read_range(range: Option<Range>, part: Option<i32>) -> Result<ReadRange, 
     }
 }
 
-/// `x-amz-copy-source-range`: both ends are given.
+/// Parses `x-amz-copy-source-range`, which must give both ends, into a half-open range.
 pub fn copy_range(text: &str) -> Result<(u64, u64), Rejection> {
     let ends = text.strip_prefix("bytes=").and_then(|ends| ends.split_once('-'));
     let number = |text: &str| {
@@ -173,25 +172,19 @@ pub fn copy_range(text: &str) -> Result<(u64, u64), Rejection> {
     }
 }
 
-/// The checksums of an answer, each in its field.
+/// Checksums in the per-algorithm fields that s3s uses.
 #[derive(Default)]
 pub struct ChecksumFields {
-    /// CRC-32
     pub crc32: Option<String>,
-    /// CRC-32C
     pub crc32c: Option<String>,
-    /// CRC-64/NVME
     pub crc64nvme: Option<String>,
-    /// SHA-1
     pub sha1: Option<String>,
-    /// SHA-256
     pub sha256: Option<String>,
-    /// COMPOSITE or FULL_OBJECT
+    /// `COMPOSITE` or `FULL_OBJECT`.
     pub checksum_type: Option<dto::ChecksumType>,
 }
 
 impl ChecksumFields {
-    /// Sorts them into their fields.
     pub fn new(checksums: &[Checksum]) -> Self {
         let mut sums = Self::default();
         for checksum in checksums {
@@ -208,7 +201,7 @@ impl ChecksumFields {
         sums
     }
 
-    /// Reads what a client gives; the number of parts after a composite one may be left out.
+    /// Parses the checksums sent by a client. The part count suffix of a composite checksum is optional.
     pub fn read(&self) -> Result<Vec<Checksum>, Rejection> {
         let fields = [
             (ChecksumKind::Crc32, &self.crc32),
@@ -233,7 +226,6 @@ impl ChecksumFields {
     }
 }
 
-/// COMPOSITE or FULL_OBJECT.
 pub fn checksum_type(full_object: bool) -> dto::ChecksumType {
     dto::ChecksumType::from_static(if full_object {
         dto::ChecksumType::FULL_OBJECT
@@ -242,7 +234,7 @@ pub fn checksum_type(full_object: bool) -> dto::ChecksumType {
     })
 }
 
-/// The checksum type of a listed object. Index entries do not record it, so it is unknown for CRC32 and CRC32C of multipart uploads.
+/// Returns the checksum type of a listed object. Index entries do not record it, so it is unknown for CRC32 and CRC32C of multipart uploads.
 pub fn listed_checksum_type(etag: ETag, kinds: &[ChecksumKind]) -> Option<dto::ChecksumType> {
     match kinds.first()? {
         _ if etag.parts.is_none() => Some(checksum_type(true)),
@@ -252,12 +244,12 @@ pub fn listed_checksum_type(etag: ETag, kinds: &[ChecksumKind]) -> Option<dto::C
     }
 }
 
-/// The name of a kind as XML has it.
+/// Returns the algorithm's name as used in XML.
 pub fn algorithm(kind: ChecksumKind) -> dto::ChecksumAlgorithm {
     dto::ChecksumAlgorithm::from(checksum::name(kind).to_uppercase())
 }
 
-/// A kind and whether it is of the whole object, from what CreateMultipartUpload names.
+/// Validates the checksum algorithm and type of CreateMultipartUpload. Returns the kind, and whether it is a full-object checksum.
 pub fn upload_checksum(
     kind: Option<&dto::ChecksumAlgorithm>,
     requested_type: Option<&dto::ChecksumType>,

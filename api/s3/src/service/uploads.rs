@@ -1,4 +1,4 @@
-//! Multipart uploads.
+//! Handlers for multipart uploads.
 
 use super::encryption::to_header_map;
 use super::objects::origin;
@@ -30,8 +30,7 @@ use tenfour_ops::upload::{self, Completed, Completion, ListedPart};
 use tenfour_ops::{OpError, now_ms, retention};
 use tenfour_types::{Attributes, Manifest, ObjectKey, Scaled, UploadId, VersionRef};
 
-/// A completion that takes longer than this is answered at once with a body that is kept alive until it is done; its error,
-/// if any, then stands in that body, as S3 has it.
+/// A completion that takes longer gets an early 200 response, whose body is kept alive until it finishes. As in S3, any error is then reported in that body.
 const EARLY_RESPONSE_AFTER: Duration = Duration::from_secs(5);
 
 impl Operations {

@@ -1,4 +1,4 @@
-//! Versions of objects: whether a bucket keeps them, and their listing.
+//! Handlers for bucket versioning and ListObjectVersions.
 
 use super::listings::{KeyEncoding, non_empty, non_empty_string};
 use super::operations::{Operations, access_request};
@@ -19,7 +19,7 @@ use tenfour_ops::{attributes, buckets};
 use tenfour_types::{VersionId, Versioning};
 
 impl Operations {
-    /// The answer of a bucket where versioning was never enabled is empty.
+    /// Returns an empty configuration if versioning was never enabled.
     pub(super) async fn on_get_bucket_versioning(
         &self,
         request: S3Request<GetBucketVersioningInput>,
@@ -70,7 +70,7 @@ impl Operations {
         let input = request.input.clone();
         if self.backend.config().settings_of(bucket.id).versioning == Versioning::Off {
             let listed = self.list_unversioned(request).await?;
-            // It may have been told only now that the bucket keeps versions.
+            // The listing may have revealed that versioning has been enabled in the meantime.
             if self.backend.config().settings_of(bucket.id).versioning == Versioning::Off {
                 return Ok(listed);
             }
@@ -138,7 +138,7 @@ impl Operations {
         Ok(response)
     }
 
-    /// Where versioning was never enabled, every object is the only version of its key: a listing of objects is all.
+    /// Lists a bucket that never had versioning. Each object is the only version of its key, so an object listing is enough.
     async fn list_unversioned(
         &self,
         request: S3Request<ListObjectVersionsInput>,

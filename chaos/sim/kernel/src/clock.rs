@@ -1,23 +1,23 @@
-//! What time it is: the world's, as the machine's clock shows it.
+//! Simulated clocks: derives each machine's monotonic and wall clock from world time.
 
 use super::gate::real_syscall;
 use super::threads::is_active;
 use super::world::{Clock, with};
 
-/// The wall clock at the beginning of the world: 1 January 2026, nanoseconds.
+/// Wall-clock time at which the simulation starts: 1 January 2026.
 const EPOCH_NS: u64 = 1_767_225_600_000_000_000;
-/// What a look at the clock costs, nanoseconds.
+/// Simulated time consumed by reading the clock.
 const READ_COST_NS: u64 = 25;
 
-/// How much the wall clock shows more than the steady one.
+/// Returns the wall clock's offset from the monotonic clock, in nanoseconds.
 pub fn wall_offset(clock: Clock) -> u64 {
     EPOCH_NS.saturating_add_signed(clock.wall_offset)
 }
 
-/// In place of glibc's, which asks no kernel.
+/// Overrides glibc's `clock_gettime`, which makes no system call and so cannot be intercepted.
 ///
 /// # Safety
-/// As of `clock_gettime`.
+/// Same requirements as `clock_gettime`.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn clock_gettime(which: libc::clockid_t, into: *mut libc::timespec) -> i32 {
     if !is_active() {
@@ -35,7 +35,7 @@ unsafe extern "C" fn clock_gettime(which: libc::clockid_t, into: *mut libc::time
         tv_sec: (reading / 1_000_000_000) as i64,
         tv_nsec: (reading % 1_000_000_000) as i64,
     };
-    // SAFETY: the caller's.
+    // SAFETY: the caller guarantees that `into` is valid for writes.
     unsafe { into.write(time) };
     0
 }

@@ -1,41 +1,38 @@
-//! The bytes of a file, and what of them a power cut takes back.
+//! File contents, and the loss of unflushed writes on a power cut.
 //!
-//! Content is pages; a page of zeros costs nothing. For each page that was written after the last flush there is a note of what it was
-//! then. A flush drops notes, a power cut applies them, each or in part, as the seed says.
+//! Contents are stored as sparse pages. Each page written since the last flush has an undo record with its previous contents. A flush drops the undo records. A power cut applies them fully, partly or not at all, depending on the seed.
 
 use super::random::Random;
 use std::collections::BTreeMap;
 
-/// Bytes of a page.
 pub const PAGE_BYTES: usize = 4096;
-/// What a disk writes as a whole.
+/// Unit of atomic writes.
 const SECTOR_BYTES: usize = 512;
 
 static ZEROS: [u8; PAGE_BYTES] = [0; PAGE_BYTES];
 
 type Page = Option<Box<[u8; PAGE_BYTES]>>;
 
-/// What a flush has to wait for, or a power cut may undo.
+/// Previous file length and page contents for a set of unflushed changes.
 #[derive(Default)]
 struct UndoRecord {
     bytes: u64,
     pages: BTreeMap<usize, Page>,
 }
 
-/// A file's bytes.
 #[derive(Default)]
 pub struct FileContent {
-    /// Its length.
+    /// File length.
     pub bytes: u64,
     pages: Vec<Page>,
-    /// The newest last. More than one while a flush runs.
+    /// Oldest first. There can be more than one while a flush is in progress.
     undo: Vec<UndoRecord>,
-    /// How many of the notes, the oldest, belong to a flush that runs.
+    /// Number of undo records, counted from the oldest, that the flush in progress covers.
     in_flush: usize,
 }
 
 impl FileContent {
-    /// Reads; returns how much there was.
+    /// Reads at `offset`, and returns the number of bytes read.
     pub fn read(&self, offset: u64, into: &mut [u8]) -> usize {
         let available = self.bytes.saturating_sub(offset).min(into.len() as u64) as usize;
         let mut done = 0;
@@ -52,7 +49,6 @@ impl FileContent {
         available
     }
 
-    /// Writes.
     pub fn write(&mut self, offset: u64, from: &[u8]) {
         self.begin_undo();
         let mut done = 0;
@@ -71,7 +67,7 @@ impl FileContent {
         self.bytes = self.bytes.max(offset + from.len() as u64);
     }
 
-    /// Makes it longer or shorter.
+    /// Extends or truncates the file.
     pub fn resize(&mut self, bytes: u64) {
         self.begin_undo();
         if bytes < self.bytes {
@@ -106,22 +102,22 @@ impl FileContent {
         }
     }
 
-    /// A flush begins: what is written from now on is not part of it. Returns whether there is anything to do.
+    /// Starts a flush, which does not cover later writes. Returns whether there are unflushed changes.
     pub fn begin_flush(&mut self) -> bool {
         self.in_flush = self.undo.len();
         self.in_flush > 0
     }
 
-    /// All flushes that had begun are done.
+    /// Completes all flushes in progress.
     pub fn end_flush(&mut self) {
         self.undo.drain(..self.in_flush);
         self.in_flush = 0;
     }
 
-    /// What the power cut leaves.
+    /// Simulates a power cut: randomly keeps, reverts or tears each unflushed page.
     pub fn power_cut(&mut self, random: &mut Random) {
         for undo in std::mem::take(&mut self.undo).into_iter().rev() {
-            // The longer file may be there with zeros in it, the shorter one never with more than it had.
+            // An unflushed extension may survive, possibly filled with zeros. An unflushed truncation is always reverted.
             if self.bytes < undo.bytes || random.once_in(2) {
                 self.bytes = undo.bytes;
             }
@@ -144,7 +140,7 @@ impl FileContent {
     }
 }
 
-/// Some sectors are new, the others old.
+/// Simulates a torn write by reverting a random subset of the page's sectors.
 fn tear(page: &mut Page, old: &Page, random: &mut Random) {
     let new = page.get_or_insert_with(|| Box::new([0; PAGE_BYTES]));
     for sector in (0..PAGE_BYTES).step_by(SECTOR_BYTES) {

@@ -1,50 +1,45 @@
-//! The table of open files, sockets and events, and who is told when one of them can be read or written.
+//! The file descriptor table, and `epoll` readiness notification.
 //!
-//! Numbers begin at [`FIRST_FD`]: what lies below is the real kernel's (memory that is backed by a file, and nothing else). As everywhere,
-//! the lowest free number is given, but none that a killed machine had. Invariant: what is closed for the last time leaves no trace in any set of interests.
+//! Simulated descriptors start at [`FIRST_FD`]; lower ones belong to the real kernel, and are used only for file-backed memory. As in POSIX, the lowest free descriptor is allocated, except that those of a killed machine are never reused. Invariant: the last close of a file removes it from every epoll set.
 
 use super::killed::DEAD_MACHINE;
 use super::sockets::{Listener, Stream};
 use super::world::{Machine, World};
 use std::collections::{BTreeMap, VecDeque};
 
-/// The first number that is simulated.
+/// Lowest simulated file descriptor.
 pub const FIRST_FD: i32 = 1000;
 
-/// What a number stands for; several may stand for the same.
+/// An open file description. Several descriptors may refer to the same one.
 pub struct OpenFile {
-    /// Numbers, and whatever else keeps it.
+    /// Number of descriptors and other references to this file.
     pub ref_count: usize,
-    /// Whether calls wait.
     pub is_blocking: bool,
-    /// Who is told of changes: the sets, and the number that they know it by.
+    /// The epoll sets that watch this file, each with the descriptor under which it is registered.
     pub watchers: Vec<(usize, i32)>,
-    /// What it is.
     pub kind: FileKind,
 }
 
-/// What can be open.
 pub enum FileKind {
-    /// A file or folder.
+    /// A regular file or directory.
     File {
-        /// Which.
         inode: u64,
-        /// Where the next plain read or write begins; of a folder, the next entry.
+        /// File offset or, for a directory, the index of the next entry.
         position: u64,
-        /// Writes go to its end.
+        /// Opened with `O_APPEND`.
         is_appending: bool,
     },
     /// `eventfd`.
     Event(u64),
     /// `epoll`.
     Epoll(EpollSet),
-    /// A socket that listens.
+    /// A listening socket.
     Listener(Listener),
-    /// A socket that is, or is to be, connected.
+    /// A stream socket, connected or not yet connected.
     Stream(Stream),
 }
 
-/// Interests, and those of them that something happened to.
+/// An epoll instance: its interest list, ready list and waiting threads.
 #[derive(Default)]
 pub struct EpollSet {
     interests: BTreeMap<i32, Interest>,
@@ -59,7 +54,7 @@ struct Interest {
     is_queued: bool,
 }
 
-/// The table.
+/// The descriptor table, shared by all machines.
 #[derive(Default)]
 pub struct Descriptors {
     fds: Vec<Option<(usize, Machine)>>,
@@ -68,7 +63,7 @@ pub struct Descriptors {
 }
 
 impl Descriptors {
-    /// Something new that nobody has a number for yet.
+    /// Creates an open file without a descriptor, and returns its id.
     pub fn create(&mut self, kind: FileKind) -> usize {
         self.next += 1;
         let open = OpenFile { ref_count: 0, is_blocking: true, watchers: Vec::new(), kind };
@@ -76,7 +71,7 @@ impl Descriptors {
         self.next
     }
 
-    /// Gives a number to it.
+    /// Allocates a descriptor for the open file `open`.
     pub fn assign_fd(&mut self, open: usize, machine: Machine, is_blocking: bool) -> i32 {
         if let Some(held) = self.open.get_mut(&open) {
             held.ref_count += 1;
@@ -90,24 +85,24 @@ impl Descriptors {
         FIRST_FD + free as i32
     }
 
-    /// Nobody gets this number again: what a killed machine left undone must not happen to another's file.
+    /// Prevents reuse of a descriptor, so that leftover I/O of a killed machine cannot reach another machine's file.
     pub fn retire(&mut self, fd: i32) {
         self.fds[(fd - FIRST_FD) as usize] = Some((0, DEAD_MACHINE));
     }
 
-    /// What a number stands for.
+    /// Returns the id of the open file that a descriptor refers to.
     pub fn find(&self, fd: i32) -> Option<usize> {
         let index = usize::try_from(fd - FIRST_FD).ok()?;
         let held = self.fds.get(index).copied().flatten().filter(|(_, machine)| *machine != DEAD_MACHINE);
         held.map(|(open, _)| open)
     }
 
-    /// It, by its own name.
+    /// Looks up an open file by its id (not by descriptor).
     pub fn get(&mut self, open: usize) -> Option<&mut OpenFile> {
         self.open.get_mut(&open)
     }
 
-    /// A stream, while it is open.
+    /// Returns the stream with this id, if it is still open.
     pub fn stream(&mut self, open: usize) -> Option<&mut Stream> {
         match &mut self.open.get_mut(&open)?.kind {
             FileKind::Stream(stream) => Some(stream),
@@ -115,13 +110,13 @@ impl Descriptors {
         }
     }
 
-    /// Every stream.
+    /// Returns the ids of all open streams.
     pub fn streams(&self) -> Vec<usize> {
         let streams = self.open.iter().filter(|(_, open)| matches!(open.kind, FileKind::Stream(_)));
         streams.map(|(name, _)| *name).collect()
     }
 
-    /// Numbers that a machine's processes hold.
+    /// Returns the descriptors held by a machine's processes.
     pub fn fds_of(&self, machine: Machine) -> Vec<i32> {
         let held = (FIRST_FD..).zip(&self.fds).filter(|(_, slot)| slot.is_some_and(|slot| slot.1 == machine));
         held.map(|(fd, _)| fd).collect()
@@ -129,7 +124,6 @@ impl Descriptors {
 }
 
 impl World {
-    /// `close`.
     pub fn close(&mut self, fd: i32) -> Option<()> {
         let open = self.descriptors.find(fd)?;
         self.descriptors.fds[(fd - FIRST_FD) as usize] = None;
@@ -137,7 +131,7 @@ impl World {
         Some(())
     }
 
-    /// One holder less; the last one closes it.
+    /// Drops one reference to an open file, and closes the file if it was the last.
     pub fn release(&mut self, open: usize) {
         let Some(held) = self.descriptors.open.get_mut(&open) else { return };
         held.ref_count = held.ref_count.saturating_sub(1);
@@ -165,7 +159,7 @@ impl World {
         }
     }
 
-    /// Something happened to it: whoever is interested is told.
+    /// Queues the file in every epoll set that watches it, and wakes the threads waiting on those sets.
     pub fn notify_watchers(&mut self, open: usize) {
         let Some(watched) = self.descriptors.open.get(&open) else { return };
         for (set, fd) in watched.watchers.clone() {
@@ -181,7 +175,7 @@ impl World {
         }
     }
 
-    /// `epoll_ctl`; the answer is 0 or an error.
+    /// Implements `epoll_ctl`. Returns 0 or `-errno`.
     pub fn epoll_ctl(&mut self, set: usize, action: i32, fd: i32, event: Option<libc::epoll_event>) -> i32 {
         let Some(open) = self.descriptors.find(fd) else { return -libc::EBADF };
         let Some(found) = self.epoll_set(set) else { return -libc::EINVAL };
@@ -211,7 +205,7 @@ impl World {
         0
     }
 
-    /// What happened to those that a set is interested in; `None` when the set is none.
+    /// Returns up to `max_events` ready events, or `None` if `set` is not an epoll instance.
     pub fn collect_events(&mut self, set: usize, max_events: usize) -> Option<Vec<libc::epoll_event>> {
         let (mut found, mut requeue) = (Vec::new(), Vec::new());
         while found.len() < max_events {
@@ -239,7 +233,7 @@ impl World {
         Some(found)
     }
 
-    /// The running thread waits for something to happen to a set.
+    /// Registers the current thread as waiting on an epoll set.
     pub fn add_epoll_waiter(&mut self, set: usize) {
         let current = self.threads.current();
         if let Some(set) = self.epoll_set(set)
@@ -249,7 +243,6 @@ impl World {
         }
     }
 
-    /// It waits no more.
     pub fn remove_epoll_waiter(&mut self, set: usize) {
         let current = self.threads.current();
         if let Some(set) = self.epoll_set(set) {
@@ -257,7 +250,7 @@ impl World {
         }
     }
 
-    /// What can be done with it now, as `epoll` says it.
+    /// Returns the file's current readiness as an `epoll` event mask.
     pub fn readiness(&mut self, open: usize) -> u32 {
         let Some(found) = self.descriptors.open.get(&open) else { return 0 };
         let ready = match &found.kind {

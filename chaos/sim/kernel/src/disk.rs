@@ -1,45 +1,40 @@
-//! Files and folders of all machines: each machine's are below `/NAME`.
+//! The simulated file system. Each machine's files are under `/NAME`.
 //!
-//! A folder remembers, as a file does, what changed since it was last flushed; a power cut takes back the newest of these changes, as
-//! many as the seed says. What was renamed within a folder is at its old or at its new name.
+//! Like a file, a directory records its changes since the last flush. A power cut reverts the most recent of them; the seed determines how many. A rename within one directory is atomic.
 
 use super::content::FileContent;
 use super::random::Random;
 use super::world::Machine;
 use std::collections::BTreeMap;
 
-/// The folder of everything.
+/// Inode number of the root directory.
 pub const ROOT: u64 = 1;
-/// What a disk holds unless said otherwise, bytes.
+/// Default disk capacity.
 pub const CAPACITY_BYTES: u64 = 8 << 30;
 
-/// What a name stands for.
 pub enum InodeKind {
-    /// Bytes.
     File(FileContent),
-    /// Names.
     Directory(Directory),
 }
 
-/// What is wrong with a machine's disk.
+/// A fault injected into a machine's disk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum DiskFault {
-    /// Files grow no more (`ENOSPC`).
+    /// Calls that grow a file fail with `ENOSPC`.
     Full,
     /// Some calls fail (`EIO`).
     Failing,
 }
 
-/// Of a failing disk, one call in so many fails.
+/// On a failing disk, one call in this many fails.
 const FAILURE_ONE_IN: u64 = 16;
 
-/// A file or folder.
+/// A file or directory.
 pub struct Inode {
-    /// What it is.
     pub kind: InodeKind,
-    /// Names that it has.
+    /// Hard link count.
     pub links: u64,
-    /// The world's time when it was written last.
+    /// World time of the last write.
     pub modified: u64,
     parent: u64,
     open_count: usize,
@@ -48,30 +43,26 @@ pub struct Inode {
 
 type Change = Vec<(String, Option<u64>)>;
 
-/// Names.
 #[derive(Default)]
 pub struct Directory {
-    /// What each stands for.
+    /// Maps entry names to inode numbers.
     pub names: BTreeMap<String, u64>,
-    /// What names stood for before each change since the last flush.
+    /// Previous values of the entries, for each change since the last flush.
     undo: Vec<Change>,
 }
 
-/// All of them.
+/// The inodes and disk faults of all machines.
 pub struct Disks {
     inodes: BTreeMap<u64, Inode>,
     next: u64,
-    /// By machine.
     pub faults: BTreeMap<Machine, DiskFault>,
 }
 
-/// A folder and a name in it, which may not be there.
+/// The result of path resolution: a directory and a name that may or may not exist in it.
 pub struct Entry<'a> {
-    /// The folder.
     pub dir: u64,
-    /// The name.
     pub name: &'a str,
-    /// What it stands for.
+    /// `None` if the name does not exist.
     pub inode: Option<u64>,
 }
 
@@ -84,7 +75,7 @@ impl Default for Disks {
 }
 
 impl Disks {
-    /// Something without a name.
+    /// Creates an inode without adding a directory entry for it.
     pub fn create_inode(&mut self, kind: InodeKind, parent: u64) -> u64 {
         let inode = self.next;
         self.next += 1;
@@ -93,12 +84,11 @@ impl Disks {
         inode
     }
 
-    /// It.
     pub fn get(&mut self, inode: u64) -> Result<&mut Inode, i32> {
         self.inodes.get_mut(&inode).ok_or(libc::ENOENT)
     }
 
-    /// The error with which a machine's disk answers a call that makes a file longer, or not.
+    /// Fails with an errno if the machine's disk fault affects this call. `is_growing` says whether the call needs more space.
     pub fn inject_fault(&self, machine: Machine, is_growing: bool, random: &mut Random) -> Result<(), i32> {
         match self.faults.get(&machine) {
             Some(DiskFault::Full) if is_growing => Err(libc::ENOSPC),
@@ -107,7 +97,6 @@ impl Disks {
         }
     }
 
-    /// A file's bytes.
     pub fn content(&mut self, inode: u64) -> Result<&mut FileContent, i32> {
         match &mut self.get(inode)?.kind {
             InodeKind::File(content) => Ok(content),
@@ -115,7 +104,6 @@ impl Disks {
         }
     }
 
-    /// A folder's names.
     pub fn dir(&mut self, inode: u64) -> Result<&mut Directory, i32> {
         match &mut self.get(inode)?.kind {
             InodeKind::Directory(dir) => Ok(dir),
@@ -123,7 +111,7 @@ impl Disks {
         }
     }
 
-    /// Where a path leads, from a folder.
+    /// Resolves `path` relative to the directory `from`.
     pub fn resolve<'a>(&mut self, from: u64, path: &'a str) -> Result<Entry<'a>, i32> {
         let mut dir = if path.starts_with('/') { ROOT } else { from };
         let mut names = path.split('/').filter(|name| !name.is_empty() && *name != ".").peekable();
@@ -143,7 +131,7 @@ impl Disks {
         Ok(last)
     }
 
-    /// Changes names of one folder, all or none; `None` takes a name away.
+    /// Atomically updates entries of one directory. `None` removes the entry.
     pub fn update_entries(&mut self, dir: u64, changes: &[(&str, Option<u64>)]) -> Result<(), i32> {
         let found = self.dir(dir)?;
         let mut before = Vec::new();
@@ -163,7 +151,7 @@ impl Disks {
         Ok(())
     }
 
-    /// What has no name and no holder is gone once no power cut can give it its name back.
+    /// Makes a directory's changes durable. Frees inodes that are unlinked and not open, since a power cut can no longer restore their names.
     pub fn dir_flushed(&mut self, dir: u64) -> Result<(), i32> {
         let undo = std::mem::take(&mut self.dir(dir)?.undo);
         for inode in undo.into_iter().flatten().filter_map(|(_, inode)| inode) {
@@ -180,14 +168,14 @@ impl Disks {
         }
     }
 
-    /// One more number stands for it.
+    /// Increments the inode's open count.
     pub fn opened(&mut self, inode: u64) {
         if let Some(inode) = self.inodes.get_mut(&inode) {
             inode.open_count += 1;
         }
     }
 
-    /// One less.
+    /// Decrements the inode's open count, and releases the lock if `open` holds it.
     pub fn closed(&mut self, inode: u64, open: usize) {
         if let Some(inode) = self.inodes.get_mut(&inode) {
             inode.open_count -= 1;
@@ -197,7 +185,7 @@ impl Disks {
         }
     }
 
-    /// `flock`, which never waits here.
+    /// Implements `flock`, without ever blocking.
     pub fn lock(&mut self, inode: u64, open: usize, acquire: bool) -> i32 {
         let Ok(inode) = self.get(inode) else { return -libc::EBADF };
         match inode.locked_by {
@@ -209,7 +197,7 @@ impl Disks {
         }
     }
 
-    /// The power of a machine fails: what was not flushed is there or not.
+    /// Simulates a power cut on the tree under `dir`: unflushed changes may be lost.
     pub fn power_cut(&mut self, dir: u64, random: &mut Random) {
         let Ok(found) = self.dir(dir) else { return };
         let kept = random.below(found.undo.len() as u64 + 1) as usize;

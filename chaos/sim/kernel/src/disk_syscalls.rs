@@ -1,4 +1,4 @@
-//! System calls on files and folders.
+//! System calls on files and directories.
 
 use super::content::FileContent;
 use super::descriptors::{FIRST_FD, FileKind};
@@ -9,12 +9,12 @@ use super::threads::pause;
 use super::user;
 use super::world::{World, with};
 
-/// How long a flush takes, nanoseconds.
+/// Range of flush latencies.
 const FLUSH_NS: (u64, u64) = (80_000, 1_500_000);
-/// Names of files are not longer.
+/// Maximum length of a file name.
 const NAME_BYTES_MAX: usize = 255;
 
-/// Answers a call of this kind, or `None`.
+/// Handles a file system call. Returns `None` for any other call.
 pub fn handle(number: libc::c_long, arguments: [usize; 6]) -> Option<SyscallResult> {
     let [a, b, c, d, e, _] = arguments;
     let descriptor = a as i32;
@@ -94,13 +94,13 @@ pub fn handle(number: libc::c_long, arguments: [usize; 6]) -> Option<SyscallResu
     })
 }
 
-/// What a disk answers that is not well.
+/// Fails with an errno if the current machine's disk fault affects this call.
 fn inject_fault(world: &mut World, is_growing: bool) -> Result<(), i32> {
     let machine = world.machine();
     world.disks.inject_fault(machine, is_growing, &mut world.random)
 }
 
-/// The file or folder of a number.
+/// Returns the inode that a descriptor refers to.
 fn inode_of(world: &mut World, fd: i32) -> Result<u64, i32> {
     if fd == libc::AT_FDCWD {
         return Ok(ROOT);
@@ -236,7 +236,7 @@ fn seek(fd: i32, by: i64, whence: i32) -> SyscallResult {
     }))
 }
 
-/// What was written before this call is durable when it returns.
+/// Implements `fsync`: earlier writes are durable when it returns.
 fn flush(number: i32) -> SyscallResult {
     let started = with(|world| {
         let inode = inode_of(world, number)?;
@@ -265,7 +265,7 @@ fn lock(fd: i32, action: i32) -> SyscallResult {
     })
 }
 
-/// Mode, length, names and time of change.
+/// Returns the inode's mode, size, link count and modification time.
 fn attributes(world: &mut World, inode: u64) -> Result<(u32, u64, u64, u64), i32> {
     let found = world.disks.get(inode)?;
     Ok(match &found.kind {
@@ -305,7 +305,7 @@ fn statfs(world: &mut World, _: u64, into: usize) -> Result<usize, i32> {
     Ok(0)
 }
 
-/// `getdents64`: as many names as fit.
+/// Implements `getdents64`: returns as many entries as fit in the buffer.
 fn getdents(fd: i32, into: usize, capacity: usize) -> SyscallResult {
     const HEADER_BYTES: usize = 19;
     to_syscall_result(with(|world| {

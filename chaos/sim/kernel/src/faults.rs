@@ -1,4 +1,4 @@
-//! What can go wrong with machines, links, clocks and disks; whoever plans it stands outside.
+//! Fault injection for machines, links, clocks and disks. The caller decides which faults occur and when.
 
 pub use super::disk::DiskFault;
 use super::with_world;
@@ -9,7 +9,7 @@ pub fn kill(machine: Machine) {
     with_world(|world| world.end_processes(machine));
 }
 
-/// Cuts a machine's power: nobody hears of it, and what was not flushed is there or not. Files are below `folder`.
+/// Cuts a machine's power. Peers are not notified, and unflushed changes under `dir`, which holds the machine's files, may be lost.
 pub fn cut_power(machine: Machine, dir: &str) {
     with_world(|world| {
         world.drop_connections_silently(machine);
@@ -21,7 +21,7 @@ pub fn cut_power(machine: Machine, dir: &str) {
     });
 }
 
-/// From now on nothing gets from one machine to the other, or everything does again.
+/// Cuts or restores the link from `from` to `to`, in that direction only.
 pub fn cut_link(from: Machine, to: Machine, is_cut: bool) {
     with_world(|world| {
         world.network.set_cut(from, to, is_cut);
@@ -31,22 +31,22 @@ pub fn cut_link(from: Machine, to: Machine, is_cut: bool) {
     });
 }
 
-/// Everything to and from a machine is so much later, nanoseconds.
+/// Adds `by` nanoseconds of latency to all traffic to and from a machine.
 pub fn slow_down(machine: Machine, by: u64) {
     with_world(|world| world.network.set_slow(machine, by));
 }
 
-/// Limits each link of a machine, bytes per second; 0 lifts the limit.
+/// Limits each of a machine's links to `rate` bytes per second; 0 removes the limit.
 pub fn throttle(machine: Machine, rate: u64) {
     with_world(|world| world.network.set_throttled(machine, rate));
 }
 
-/// Some of what a machine sends and gets comes seconds later than the rest, when it may have been sent again; or nothing does any more.
+/// While enabled, delays some segments to and from a machine by seconds, long enough that the sender may have retried.
 pub fn delay_segments(machine: Machine, is_delayed: bool) {
     with_world(|world| world.network.set_delayed(machine, is_delayed));
 }
 
-/// Breaks half of a machine's connections to others: what was asked is done, and nobody gets the answer.
+/// Resets a random half of a machine's connections to other machines, so that requests may be executed while their responses are lost.
 pub fn reset_connections(machine: Machine) {
     with_world(|world| {
         for stream in world.descriptors.streams() {
@@ -61,7 +61,7 @@ pub fn reset_connections(machine: Machine) {
     });
 }
 
-/// Something is wrong with a machine's disk from now on, or nothing any more.
+/// Sets or clears a machine's disk fault.
 pub fn set_disk_fault(machine: Machine, fault: Option<DiskFault>) {
     with_world(|world| match fault {
         Some(fault) => world.disks.faults.insert(machine, fault),
@@ -69,12 +69,12 @@ pub fn set_disk_fault(machine: Machine, fault: Option<DiskFault>) {
     });
 }
 
-/// Stops every thread of a machine where it is, as SIGSTOP does, or lets them run on.
+/// Suspends all threads of a machine, as SIGSTOP does, or resumes them.
 pub fn freeze(machine: Machine, is_frozen: bool) {
     with_world(|world| world.threads.freeze(machine, is_frozen));
 }
 
-/// Sets a machine's wall clock forward or back, nanoseconds, and how fast its clocks run (1024: as the world's).
+/// Sets a machine's wall-clock offset, in nanoseconds, and the rate of its clocks (1024 is the rate of world time).
 pub fn set_clock(machine: Machine, ahead: i64, rate: u64) {
     with_world(|world| {
         let now = world.now;
@@ -85,7 +85,7 @@ pub fn set_clock(machine: Machine, ahead: i64, rate: u64) {
 }
 
 impl World {
-    /// The connections of a machine end without a word to the others.
+    /// Drops a machine's connections without notifying the peers.
     fn drop_connections_silently(&mut self, machine: Machine) {
         for stream in self.descriptors.streams() {
             let Some(found) = self.descriptors.stream(stream) else { continue };
@@ -95,7 +95,7 @@ impl World {
         }
     }
 
-    /// Ends a machine's processes.
+    /// Kills a machine's threads and closes its descriptors.
     pub(super) fn end_processes(&mut self, machine: Machine) {
         self.threads.kill_machine(machine);
         for number in self.descriptors.fds_of(machine) {

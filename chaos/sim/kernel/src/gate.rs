@@ -1,10 +1,8 @@
-//! How every system call of this process comes to the simulation: Linux's *syscall user dispatch*.
+//! Intercepts all system calls of this process, using Linux's *syscall user dispatch*.
 //!
-//! While [`CLOSED`] is set, the kernel answers each `syscall` instruction with a signal instead of doing it, whoever issued it: the
-//! standard library, glibc inside, a crate with its own assembly. The only instructions that get through are those of the gate below.
-//! So no call can be forgotten: one that the simulation does not know ends the run with its number.
+//! While [`CLOSED`] is set, the kernel raises a signal for each `syscall` instruction instead of executing it, whether it comes from the standard library, glibc's internals or a crate's own assembly. Only the instructions in the gate below are exempt. No call can therefore be missed: one that is not simulated aborts the run, and its number is printed.
 //!
-//! A signal costs more than most answers. So libc's functions for the calls that servers make most are defined here, and need none.
+//! A signal costs more than most simulated calls, so the libc wrappers that the servers use most are overridden here to enter the simulation directly.
 
 use std::arch::global_asm;
 use std::sync::atomic::{AtomicU8, Ordering};
@@ -46,7 +44,7 @@ unsafe extern "C" {
     ) -> isize;
 }
 
-/// What the kernel looks at before each system call: 0 lets it through, 1 makes a signal of it.
+/// The dispatch selector, which the kernel reads before each system call: 0 allows the call, 1 raises `SIGSYS`.
 static CLOSED: AtomicU8 = AtomicU8::new(0);
 
 const SET_DISPATCH: i32 = 59;
@@ -61,22 +59,22 @@ struct KernelAction {
     mask: u64,
 }
 
-/// A system call that the real kernel does.
+/// Makes a system call to the real kernel.
 pub fn real_syscall(number: libc::c_long, arguments: [usize; 6]) -> isize {
     let [a, b, c, d, e, f] = arguments;
     // SAFETY: the gate is a plain system call; its callers pass what the call expects.
     unsafe { tenfour_sim_gate_call(number as usize, a, b, c, d, e, f) }
 }
 
-/// What a signal calls.
+/// A signal handler.
 pub type Handler = extern "C" fn(i32, *mut libc::siginfo_t, *mut libc::ucontext_t);
 
-/// From now on system calls of threads that called [`register_thread`] come to the simulation, unless the gate is open.
+/// Installs the `SIGSYS` handler. Afterwards, system calls of threads that called [`register_thread`] are simulated while the gate is closed.
 pub fn enable() -> bool {
     install(libc::SIGSYS, on_sigsys)
 }
 
-/// Has a signal call this.
+/// Installs `handler` for `signal`. Returns whether it succeeded.
 pub fn install(signal: i32, handler: Handler) -> bool {
     let action = KernelAction {
         handler: handler as *const () as usize,
@@ -88,7 +86,7 @@ pub fn install(signal: i32, handler: Handler) -> bool {
     real_syscall(libc::SYS_rt_sigaction, arguments) == 0
 }
 
-/// Puts the calling thread under the gate.
+/// Enables syscall user dispatch for the calling thread.
 pub fn register_thread() -> bool {
     let start = tenfour_sim_gate_begin as *const () as usize;
     let length = tenfour_sim_gate_end as *const () as usize - start;
@@ -96,22 +94,22 @@ pub fn register_thread() -> bool {
     real_syscall(libc::SYS_prctl, arguments) == 0
 }
 
-/// Lets system calls through: the simulation itself runs.
+/// Lets system calls reach the real kernel, while the simulator's own code runs.
 pub fn open() {
     CLOSED.store(0, Ordering::Relaxed);
 }
 
-/// What runs from now on is simulated.
+/// Resumes intercepting system calls.
 pub fn close() {
     CLOSED.store(1, Ordering::Relaxed);
 }
 
-/// Whether simulated code runs.
+/// Returns whether system calls are being intercepted, which means that simulated code is running.
 pub fn is_closed() -> bool {
     CLOSED.load(Ordering::Relaxed) == 1
 }
 
-/// As libc's functions make a system call.
+/// Makes a system call with libc's convention: on failure, sets `errno` and returns -1.
 fn libc_syscall(number: libc::c_long, arguments: [usize; 6]) -> isize {
     let result = if is_closed() {
         open();
@@ -124,12 +122,12 @@ fn libc_syscall(number: libc::c_long, arguments: [usize; 6]) -> isize {
     if result >= 0 {
         return result;
     }
-    // SAFETY: every thread has its own.
+    // SAFETY: `errno` is thread-local.
     unsafe { *libc::__errno_location() = -result as i32 };
     -1
 }
 
-/// In place of glibc's. It takes as many arguments as there are: those that a call has not are not looked at.
+/// Overrides glibc's `syscall`. Always takes six arguments; those that a call does not use are ignored.
 #[unsafe(no_mangle)]
 extern "C" fn syscall(
     number: libc::c_long,
@@ -143,26 +141,26 @@ extern "C" fn syscall(
     libc_syscall(number, [a, b, c, d, e, f])
 }
 
-/// In place of glibc's.
+/// Overrides glibc's `epoll_wait`.
 #[unsafe(no_mangle)]
 extern "C" fn epoll_wait(set: i32, into: usize, max_events: i32, milliseconds: i32) -> i32 {
     libc_syscall(libc::SYS_epoll_wait, [set as usize, into, max_events as usize, milliseconds as usize, 0, 0])
         as i32
 }
 
-/// In place of glibc's.
+/// Overrides glibc's `recv`.
 #[unsafe(no_mangle)]
 extern "C" fn recv(from: i32, into: usize, bytes: usize, flags: i32) -> isize {
     libc_syscall(libc::SYS_recvfrom, [from as usize, into, bytes, flags as usize, 0, 0])
 }
 
-/// In place of glibc's.
+/// Overrides glibc's `send`.
 #[unsafe(no_mangle)]
 extern "C" fn send(to: i32, from: usize, bytes: usize, flags: i32) -> isize {
     libc_syscall(libc::SYS_sendto, [to as usize, from, bytes, flags as usize, 0, 0])
 }
 
-/// In place of glibc's.
+/// Overrides glibc's `write`.
 #[unsafe(no_mangle)]
 extern "C" fn write(to: i32, from: usize, bytes: usize) -> isize {
     libc_syscall(libc::SYS_write, [to as usize, from, bytes, 0, 0, 0])

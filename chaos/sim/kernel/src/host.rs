@@ -1,10 +1,10 @@
-//! What the real system has to do so that a world is the same each time: fixed addresses, one processor, an end.
+//! Host process setup for reproducible runs: fixed addresses, CPU pinning and a CPU time limit.
 
 use std::time::Duration;
 
 const ADDR_NO_RANDOMIZE: libc::c_ulong = 0x0004_0000;
 
-/// Processes that are started from now on have their memory at the same addresses each time; false when the system refuses.
+/// Disables address space randomisation for processes started afterwards. Returns false if the system does not allow it.
 pub fn disable_aslr() -> bool {
     // SAFETY: a plain system call that changes a flag of this process.
     unsafe {
@@ -13,19 +13,19 @@ pub fn disable_aslr() -> bool {
     }
 }
 
-/// Processors that a process may use.
+/// The CPUs that a process may run on.
 pub struct Processors(Vec<usize>);
 
 impl Processors {
-    /// Those of this process.
+    /// Returns the CPUs in this process's affinity mask.
     pub fn for_process() -> Self {
-        // SAFETY: the set is numbers, and as long as it is said to be.
+        // SAFETY: `cpu_set_t` is plain data, and the size passed is its size.
         let set = unsafe {
             let mut set: libc::cpu_set_t = std::mem::zeroed();
             libc::sched_getaffinity(0, size_of::<libc::cpu_set_t>(), &raw mut set);
             set
         };
-        // SAFETY: the numbers are within the set.
+        // SAFETY: the indices are below `CPU_SETSIZE`.
         Self(
             (0..libc::CPU_SETSIZE as usize)
                 .filter(|number| unsafe { libc::CPU_ISSET(*number, &set) })
@@ -33,15 +33,14 @@ impl Processors {
         )
     }
 
-    /// How many.
     pub fn count(&self) -> usize {
         self.0.len().max(1)
     }
 
-    /// What is started from now on runs on one of them alone: its threads take turns, and to wake one elsewhere takes longer.
+    /// Pins the calling thread, and whatever it spawns afterwards, to one CPU. Simulated threads run one at a time, and waking one on another CPU is slower.
     pub fn pin(&self, slot: usize) {
         let Some(number) = self.0.get(slot % self.count()) else { return };
-        // SAFETY: as above; where it fails, worlds are slower.
+        // SAFETY: as above. A failure only makes the simulation slower.
         unsafe {
             let mut set: libc::cpu_set_t = std::mem::zeroed();
             libc::CPU_SET(*number, &mut set);
@@ -50,19 +49,19 @@ impl Processors {
     }
 }
 
-/// This process is ended when it has computed for so long, and allocates the same way whatever its threads do.
+/// Limits this process's CPU time, and restricts malloc to one arena so that allocation does not depend on the calling thread.
 pub fn set_limits(processor_time: Duration) {
     let limit = libc::rlimit { rlim_cur: processor_time.as_secs(), rlim_max: processor_time.as_secs() };
-    // SAFETY: plain calls with numbers.
+    // SAFETY: plain libc calls with valid arguments.
     unsafe {
         libc::setrlimit(libc::RLIMIT_CPU, &raw const limit);
         libc::mallopt(libc::M_ARENA_MAX, 1);
     }
 }
 
-/// Whether somebody reads the trace: it goes to standard input, which is a file then.
+/// Returns whether tracing is enabled. The trace is written to the standard input descriptor, if that is a regular file.
 pub fn is_traced() -> bool {
-    // SAFETY: as long as it is said to be.
+    // SAFETY: `stat` is plain data, and has the size that `fstat` expects.
     unsafe {
         let mut found: libc::stat = std::mem::zeroed();
         libc::fstat(super::trace::TRACE_FILE as i32, &raw mut found) == 0

@@ -1,16 +1,16 @@
-//! How a connection notices that its peer is gone without a word: a link that is cut, a machine without power.
+//! Detection of peers that vanish silently, after a link cut or a power cut.
 //!
-//! Whoever asks (keep-alive), or waits for an answer to what was sent, notices; others never do, as in earnest.
+//! As with real TCP, a connection notices only if it has keep-alive enabled or has unacknowledged data.
 
 use super::world::{Event, Machine, World};
 
-/// A peer of which nothing is heard is asked this often.
+/// Interval between probes of a silent peer.
 const PROBE_NS: u64 = 2_000_000_000;
-/// It is given up after this: what the servers' user timeouts come to.
+/// Time after which a silent connection fails. Matches the servers' TCP user timeouts.
 const TIMEOUT_NS: u64 = 10_000_000_000;
 
 impl World {
-    /// Nothing is heard of the peer, and it is asked from now on.
+    /// Starts probing the stream's silent peer, unless probing is already under way.
     pub(super) fn start_probing(&mut self, stream: usize) {
         let now = self.now;
         if let Some(found) = self.descriptors.stream(stream)
@@ -34,7 +34,7 @@ impl World {
             }
             return;
         }
-        // The machine is reached, and may know nothing of this connection any more.
+        // The peer's machine is reachable, but may have lost this connection.
         if self.descriptors.stream(peer).is_none() {
             self.fail_stream(stream, libc::ECONNRESET);
         } else if let Some(found) = self.descriptors.stream(stream) {
@@ -42,7 +42,7 @@ impl World {
         }
     }
 
-    /// Connections between these machines, or with one that is off, notice in time that nothing comes any more, as far as they ask.
+    /// Starts probing on those connections between the two machines that have keep-alive enabled or data in flight, so that they eventually time out.
     pub fn cut_streams(&mut self, from: Machine, to: Machine) {
         for stream in self.descriptors.streams() {
             let Some(found) = self.descriptors.stream(stream) else { continue };

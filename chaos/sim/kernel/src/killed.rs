@@ -1,28 +1,26 @@
-//! What threads of a killed machine still do: they let go of what all machines share in this process.
+//! Lets the threads of a killed machine release process-wide locks before they stop.
 //!
-//! sled has one lock for a process. A replica that was killed inside sled would keep it, and every other replica would wait for it for ever,
-//! which no real cluster does. So such threads run on, on no machine: every number that they know is closed, and the first call that
-//! sled does not make is their last. Nothing of it reaches the world.
+//! sled has a process-wide lock. A replica killed inside sled would hold it forever and block all other replicas, which cannot happen in a real cluster. Killed threads therefore keep running, detached from any machine and with all their descriptors closed, until they make a system call that sled does not make. They cannot affect the simulated world.
 
 use super::threads;
 use super::world::{Machine, with};
 
-/// Where they are.
+/// The pseudo-machine to which killed threads are moved.
 pub const DEAD_MACHINE: Machine = Machine::MAX;
 
-/// Whether the running thread is one of them.
+/// Returns whether the current thread belongs to a killed machine.
 pub fn is_killed() -> bool {
     with(|world| world.machine() == DEAD_MACHINE)
 }
 
-/// Ends the running thread if it is one of them, and cannot be inside sled when it makes this call.
+/// Stops the current thread for good if its machine was killed and this system call shows that it is not inside sled.
 pub fn exit_if_safe(number: libc::c_long, arguments: [usize; 6]) {
     if is_killed() && !is_made_by_sled(number, arguments) {
         threads::park_forever();
     }
 }
 
-/// Whether sled makes such a call while it holds a lock, or a thread of its pool before it is known as one. Neither waits for a time there.
+/// Returns whether sled may make this call while holding a lock, or from a pool thread that has not yet been named. Neither case involves a timed wait.
 fn is_made_by_sled(number: libc::c_long, [_, action, _, limit, ..]: [usize; 6]) -> bool {
     match number {
         libc::SYS_futex => action as i32 & !libc::FUTEX_PRIVATE_FLAG == libc::FUTEX_WAKE || limit == 0,

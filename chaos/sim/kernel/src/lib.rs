@@ -1,11 +1,10 @@
-//! A simulated operating system for simulated machines, all in this process: threads, time, chance, files and TCP.
+//! A simulated operating system that runs many machines in one process: threads, time, randomness, files and TCP.
 //!
-//! The servers run on it unchanged, down to the standard library: they cannot see the real machine. What the seed does not decide does
-//! not happen. It knows nothing of tenfour.
+//! The servers run on it unchanged, including the standard library, and cannot see the real machine. The seed fully determines a run. This crate knows nothing about tenfour.
 //!
-//! Registers and the numbers of system calls are those of x86-64; on other processors there is nothing here.
+//! Registers and system call numbers are those of x86-64; on other architectures the crate is empty.
 #![cfg(target_arch = "x86_64")]
-#![allow(unsafe_code)] // System calls and their pointers: it stands where the kernel does.
+#![allow(unsafe_code)] // Replaces the kernel, so it handles raw system calls and their pointers.
 
 mod clock;
 mod content;
@@ -37,10 +36,10 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 use world::{World, with};
 
-/// Processes that ended by themselves, and how.
+/// Machine and exit status of each process that exited on its own.
 static EXITED: std::sync::Mutex<Vec<(Machine, i32)>> = std::sync::Mutex::new(Vec::new());
 
-/// Turns this process into the world of a seed. The calling thread is the first one, on machine 0.
+/// Starts the simulation in this process with the given seed. The calling thread becomes the first thread, on machine 0.
 pub fn init(seed: u64) -> Result<(), &'static str> {
     world::init(World {
         now: 0,
@@ -64,7 +63,7 @@ pub fn init(seed: u64) -> Result<(), &'static str> {
     Ok(())
 }
 
-/// Looks at the world from a simulated thread.
+/// Gives a simulated thread access to the world, with the gate open.
 fn with_world<T>(work: impl FnOnce(&mut World) -> T) -> T {
     gate::open();
     let result = with(work);
@@ -85,7 +84,7 @@ pub fn start(machine: Machine, main: impl FnOnce() -> i32 + Send + 'static) {
     drop(started);
 }
 
-/// The process that runs ends by itself.
+/// Exits the current simulated process. On machine 0, exits the real process.
 fn exit_process(status: i32) -> ! {
     let machine = with(|world| world.machine());
     if machine == killed::DEAD_MACHINE {
@@ -100,13 +99,12 @@ fn exit_process(status: i32) -> ! {
     threads::park_forever();
 }
 
-/// The processes that ended by themselves since the last time, with their exit status.
+/// Returns the machine and exit status of each process that exited on its own since the last call.
 pub fn take_exited() -> Vec<(Machine, i32)> {
     std::mem::take(&mut *EXITED.lock().unwrap_or_else(std::sync::PoisonError::into_inner))
 }
 
-/// The simulation ends: what the calling thread does from now on is real, and no other thread runs any more. Returns how long it was,
-/// in simulated time, how many steps were taken, and their digest.
+/// Ends the simulation: the calling thread's system calls are real again, and no other thread runs. Returns the simulated duration, the number of steps and their digest.
 pub fn finish() -> (Duration, u64, u64) {
     gate::open();
     spin::stop_sampling();
@@ -123,7 +121,7 @@ pub fn trace_note(text: &str) {
     with_world(|world| world.trace.line(world.now, "simulation", format_args!("{text}")));
 }
 
-/// What the simulation cannot do ends the run, and says so.
+/// Prints `reason` and exits. Used for operations that the simulation does not support.
 fn abort(reason: &str) -> ! {
     gate::open();
     let text = format!("tenfour-sim: {reason}\n");

@@ -1,35 +1,34 @@
-//! Who reaches whom, and how fast.
+//! The network model: reachability, latency and bandwidth between machines.
 
 use super::random::Random;
 use super::sockets::Address;
 use super::world::Machine;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// One machine to itself, nanoseconds.
+/// Range of loopback latencies.
 const LOCAL_NS: (u64, u64) = (3_000, 15_000);
-/// One machine to another.
+/// Range of latencies between two machines.
 const REMOTE_NS: (u64, u64) = (30_000, 200_000);
-/// One segment in so many is much later.
+/// One segment in this many has a much higher latency.
 const LATE_ONCE_IN: u64 = 200;
 const LATE_NS: (u64, u64) = (1_000_000, 20_000_000);
-/// Where segments are outdated, one in so many comes when its sender may have given up and sent it again.
+/// On a machine with delayed segments, one in this many arrives so late that its sender may have timed out and retried.
 const DELAYED_ONCE_IN: u64 = 30;
 const DELAYED_NS: (u64, u64) = (200_000_000, 8_000_000_000);
 
-/// The links.
 #[derive(Default)]
 pub struct Network {
-    /// Who listens where.
+    /// Listening sockets by address.
     pub listeners: BTreeMap<Address, usize>,
-    /// From the first machine nothing reaches the second.
+    /// Cut links, as (sender, receiver).
     cut: BTreeSet<(Machine, Machine)>,
-    /// Segments to and from a machine take so much longer, nanoseconds.
+    /// Extra latency of segments to and from each machine, in nanoseconds.
     slow: BTreeMap<Machine, u64>,
-    /// Some segments to and from these come seconds later, and hold up their connection.
+    /// Machines for which some segments arrive seconds late and stall their connection.
     delayed: BTreeSet<Machine>,
-    /// Machines whose links carry only so many bytes per second, in each direction.
+    /// Bandwidth limit of each throttled machine's links, in bytes per second and direction.
     throttled: BTreeMap<Machine, u64>,
-    /// Until when a throttled link is busy with earlier segments, by sender and receiver.
+    /// Time until which each throttled link is busy with earlier segments, by sender and receiver.
     busy_until: BTreeMap<(Machine, Machine), u64>,
     ports: u16,
 }
@@ -40,7 +39,7 @@ pub fn address_of(machine: Machine) -> u32 {
 }
 
 impl Network {
-    /// How long a segment takes.
+    /// Picks a random latency for one segment, in nanoseconds.
     pub fn delay(&self, random: &mut Random, (from, to): (Machine, Machine)) -> u64 {
         if from == to {
             return random.between(LOCAL_NS.0, LOCAL_NS.1);
@@ -53,7 +52,7 @@ impl Network {
         slow + random.between(first, end)
     }
 
-    /// How long a segment of this size waits for a throttled link and occupies it, nanoseconds. All connections between two machines share one queue.
+    /// Returns a segment's queueing and transmission time on a throttled link, in nanoseconds. All connections between two machines share one queue.
     pub fn transmit(&mut self, now: u64, (from, to): (Machine, Machine), bytes: usize) -> u64 {
         let rate = self.throttled.get(&from).or(self.throttled.get(&to));
         let Some(rate) = rate.copied().filter(|_| from != to) else { return 0 };
@@ -62,7 +61,7 @@ impl Network {
         *busy_until - now
     }
 
-    /// Limits the links of a machine, bytes per second; 0 lifts the limit.
+    /// Limits a machine's links to `rate` bytes per second; 0 removes the limit.
     pub fn set_throttled(&mut self, machine: Machine, rate: u64) {
         if rate > 0 {
             self.throttled.insert(machine, rate)
@@ -71,12 +70,11 @@ impl Network {
         };
     }
 
-    /// Whether nothing gets from one to the other.
     pub fn is_cut(&self, from: Machine, to: Machine) -> bool {
         self.cut.contains(&(from, to))
     }
 
-    /// Cuts one direction, or mends it.
+    /// Cuts or restores one direction of a link.
     pub fn set_cut(&mut self, from: Machine, to: Machine, is_cut: bool) {
         if is_cut {
             self.cut.insert((from, to))
@@ -85,7 +83,7 @@ impl Network {
         };
     }
 
-    /// Makes everything to and from a machine later, nanoseconds; 0 heals it.
+    /// Adds `by` nanoseconds of latency to all traffic to and from a machine; 0 removes it.
     pub fn set_slow(&mut self, machine: Machine, by: u64) {
         if by > 0 {
             self.slow.insert(machine, by)
@@ -94,7 +92,7 @@ impl Network {
         };
     }
 
-    /// From now on some of what a machine sends and gets is outdated when it arrives, or none of it.
+    /// Enables or disables multi-second delays for some of a machine's segments.
     pub fn set_delayed(&mut self, machine: Machine, is_delayed: bool) {
         if is_delayed {
             self.delayed.insert(machine)
@@ -103,12 +101,12 @@ impl Network {
         };
     }
 
-    /// Whose address that is; a loopback address is the caller's own.
+    /// Returns the machine that owns an address. A loopback address maps to `caller`.
     pub fn machine_of(&self, (ip, _): Address, caller: Machine) -> Machine {
         if ip >> 24 == 10 { (ip & 0xffff) as Machine } else { caller }
     }
 
-    /// A port for a connection.
+    /// Allocates an ephemeral port.
     pub fn next_port(&mut self) -> u16 {
         self.ports = (self.ports + 1) % 20_000;
         40_000 + self.ports

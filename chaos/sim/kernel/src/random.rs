@@ -1,18 +1,16 @@
-//! The seed's numbers: SplitMix64, which is small, quick, and the same everywhere.
+//! The seeded random number generator: SplitMix64, which is small, fast and the same on all platforms.
 
-/// A stream of numbers.
+/// A deterministic pseudo-random number generator.
 #[derive(Clone, Debug)]
 pub struct Random(u64);
 
 impl Random {
-    /// The stream of a seed.
     pub fn new(seed: u64) -> Self {
         let mut random = Self(seed ^ 0x7465_6e66_6f75_7221);
         random.next_u64();
         random
     }
 
-    /// The next number.
     pub fn next_u64(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut next = self.0;
@@ -21,22 +19,22 @@ impl Random {
         next ^ (next >> 31)
     }
 
-    /// Below `end`, which is not 0.
+    /// Returns a number in `0..end`. `end` must not be 0.
     pub fn below(&mut self, end: u64) -> u64 {
         ((u128::from(self.next_u64()) * u128::from(end)) >> 64) as u64
     }
 
-    /// One of these.
+    /// Returns a number in `first..end`, or `first` if that range is empty.
     pub fn between(&mut self, first: u64, end: u64) -> u64 {
         first + self.below(end.saturating_sub(first).max(1))
     }
 
-    /// Once in `times`.
+    /// Returns true with probability `1 / times`.
     pub fn once_in(&mut self, times: u64) -> bool {
         self.below(times) == 0
     }
 
-    /// Fills memory.
+    /// Fills `into` with random bytes.
     pub fn fill(&mut self, into: &mut [u8]) {
         for chunk in into.chunks_mut(8) {
             chunk.copy_from_slice(&self.next_u64().to_le_bytes()[..chunk.len()]);

@@ -1,4 +1,4 @@
-//! System calls on sockets, and reads and writes of whatever is no file.
+//! System calls on sockets, and reads and writes on descriptors other than files.
 
 use super::descriptors::FileKind;
 use super::sockets::{Address, Stream};
@@ -6,7 +6,7 @@ use super::syscalls::{SyscallResult, error, install_descriptor, retry_blocking};
 use super::user;
 use super::world::{World, with};
 
-/// Answers a call of this kind, or `None`.
+/// Handles a socket system call. Returns `None` for any other call.
 pub fn handle(number: libc::c_long, arguments: [usize; 6]) -> Option<SyscallResult> {
     let [a, b, c, d, ..] = arguments;
     let descriptor = a as i32;
@@ -141,7 +141,7 @@ fn send(fd: i32, parts: &[(usize, usize)]) -> SyscallResult {
     })
 }
 
-/// What a simulated process writes to its standard output or error is a line of the trace.
+/// Adds a simulated process's stdout or stderr output to the trace.
 fn print(parts: &[(usize, usize)]) -> SyscallResult {
     with(|world| {
         let (now, machine) = (world.now, world.machine());
@@ -165,7 +165,7 @@ fn accept(number: i32, into: usize, length: usize, flags: i32) -> SyscallResult 
             name(world, open, true, into, length);
             let machine = world.machine();
             let number = world.descriptors.assign_fd(open, machine, flags & libc::SOCK_NONBLOCK == 0);
-            // The listener's queue held it until now.
+            // Drop the reference that the listener's backlog held.
             world.release(open);
             number as SyscallResult
         })

@@ -1,56 +1,49 @@
-//! TCP between simulated machines: streams that are late, cut and broken, but never wrong.
+//! TCP between simulated machines. Streams can be delayed, cut or reset, but never corrupt data.
 //!
-//! Each direction of a stream is a queue of segments with their times of arrival. Order within a stream is kept, between streams it is
-//! not. While a link is cut, segments wait as they would be sent again; a peer that stays silent is given up.
+//! Each direction of a stream is a queue of segments with arrival times. Order is preserved within a stream, but not across streams. While a link is cut, segments are held back as if they were being retransmitted; a connection whose peer stays silent times out.
 
 use super::descriptors::FileKind;
 use super::world::{Event, Machine, World};
 use std::collections::VecDeque;
 
-/// Bytes on their way and unread in one direction; a sender waits for more room.
+/// Maximum bytes in flight or unread in one direction. The sender blocks at this limit.
 const WINDOW_BYTES: usize = 1 << 20;
-/// What was not delivered is sent again after this.
+/// Retransmission interval for undelivered segments.
 const RETRANSMIT_NS: u64 = 100_000_000;
-/// A request to connect is repeated so often, once a second.
+/// Number of connect retries, one second apart.
 const CONNECT_TRIES: u32 = 20;
 
-/// An address: IPv4 and port.
+/// An IPv4 address and port.
 pub type Address = (u32, u16);
 
-/// A socket that listens.
+/// A listening socket.
 pub struct Listener {
-    /// Where.
     pub address: Address,
-    /// Connections that nobody took yet.
+    /// Connections that have not been accepted yet.
     pub backlog: VecDeque<usize>,
 }
 
-/// What travels.
 enum Segment {
     Data(Vec<u8>),
-    /// The peer sends no more.
+    /// The peer has finished sending.
     Fin,
-    /// The peer knows nothing of this connection.
+    /// The peer has reset the connection, or does not know it.
     Reset,
-    /// The connection is there.
+    /// The handshake has completed.
     Connected,
 }
 
-/// One end of a connection, or of what is to become one.
+/// One end of a connection, or a socket that is not connected yet.
 pub struct Stream {
-    /// Whose.
     pub machine: Machine,
-    /// Its own address.
     pub local: Address,
-    /// The other end's.
     pub remote: Address,
-    /// The other end, once there is one.
+    /// Id of the peer's stream, once connected.
     pub peer: Option<usize>,
-    /// An error that the next call answers.
+    /// Pending errno, returned by the next call.
     pub error: Option<i32>,
-    /// `SO_KEEPALIVE`: it notices by itself that its peer is gone.
+    /// `SO_KEEPALIVE`: detects a vanished peer even while idle.
     pub keeps_alive: bool,
-    /// Where that is.
     pub(super) peer_machine: Machine,
     arrived: VecDeque<(Vec<u8>, usize)>,
     arrived_bytes: usize,
@@ -62,12 +55,12 @@ pub struct Stream {
     received_fin: bool,
     is_write_shutdown: bool,
     wants_space: bool,
-    /// When the peer's silence was noticed.
+    /// World time at which the peer was first found to be silent.
     pub(super) silent_since: Option<u64>,
 }
 
 impl Stream {
-    /// One that is not connected.
+    /// Creates an unconnected stream.
     pub fn new(machine: Machine) -> Self {
         Self {
             machine,
@@ -91,17 +84,17 @@ impl Stream {
         }
     }
 
-    /// Its machine is off: it sends nothing more, not even an end.
+    /// Marks the stream's machine as powered off: it sends nothing more, not even a FIN.
     pub fn mark_dead(&mut self) {
         self.is_broken = true;
     }
 
-    /// Bytes that were sent to it and not read yet.
+    /// Returns the bytes sent to this end and not yet read, including those in flight.
     pub fn unread_bytes(&self) -> usize {
         self.arrived_bytes + self.in_flight_bytes
     }
 
-    /// As `epoll` says it; `sent` bytes are not read by the peer yet.
+    /// Returns the `epoll` event mask. `sent` is the number of bytes that the peer has not read yet.
     pub fn readiness(&self, sent: usize) -> i32 {
         if self.is_connecting {
             return 0;
@@ -148,7 +141,7 @@ impl Stream {
 }
 
 impl World {
-    /// Two streams that are connected, both of one machine.
+    /// Creates a pair of connected streams on the current machine.
     pub fn socket_pair(&mut self) -> (usize, usize) {
         let machine = self.machine();
         let one = self.descriptors.create(FileKind::Stream(Stream::new(machine)));
@@ -161,7 +154,7 @@ impl World {
         (one, other)
     }
 
-    /// Sends as much as there is room for; an error is negative.
+    /// Sends as much as fits in the window. Returns the byte count or `-errno`.
     pub fn send(&mut self, stream: usize, bytes: &mut dyn Iterator<Item = &[u8]>) -> isize {
         let unread = self.unread_by_peer(stream);
         let Some(sender) = self.descriptors.stream(stream) else { return -libc::ENOTSOCK as isize };
@@ -196,7 +189,7 @@ impl World {
         peer.and_then(|peer| self.descriptors.stream(peer)).map_or(0, |peer| peer.unread_bytes())
     }
 
-    /// Reads what is there, and leaves it there if so wished; an error is negative.
+    /// Reads the available bytes, without consuming them if `is_peek` is set. Returns the byte count or `-errno`.
     pub fn receive(&mut self, stream: usize, into: &mut [u8], is_peek: bool) -> isize {
         let Some(receiver) = self.descriptors.stream(stream) else { return -libc::ENOTSOCK as isize };
         if let Some(error) = receiver.error.take() {
@@ -222,7 +215,7 @@ impl World {
         count as isize
     }
 
-    /// Whether nothing is left to read for now.
+    /// Returns whether the receive buffer is empty.
     pub fn is_drained(&mut self, stream: usize) -> bool {
         self.descriptors.stream(stream).is_none_or(|stream| stream.arrived_bytes == 0)
     }
@@ -237,7 +230,6 @@ impl World {
         0
     }
 
-    /// Sends a segment from one end to the other.
     fn send_segment(&mut self, from: usize, to: usize, segment: Segment) {
         let Some(machines) = self.descriptors.stream(from).map(|from| (from.machine, from.peer_machine))
         else {
@@ -248,7 +240,7 @@ impl World {
             delay += self.network.transmit(self.now, machines, data.len());
         }
         self.enqueue(to, segment, delay);
-        // Nobody is there any more: the sender hears of it.
+        // The peer socket is closed, so the sender receives a reset.
         if self.descriptors.stream(to).is_none() {
             self.enqueue(from, Segment::Reset, delay * 2);
         }
@@ -272,7 +264,7 @@ impl World {
         let (machine, peer_machine, peer) = (receiver.machine, receiver.peer_machine, receiver.peer);
         if self.network.is_cut(peer_machine, machine) {
             self.schedule(now + RETRANSMIT_NS, Event::Arrive { stream });
-            // Its sender hears nothing either, and gives up in time.
+            // The sender gets no acknowledgement, and eventually times out.
             if let Some(peer) = peer {
                 self.start_probing(peer);
             }
@@ -300,13 +292,13 @@ impl World {
         self.notify_watchers(stream);
     }
 
-    /// One end of a connection loses it at once, the other after what is on its way.
+    /// Resets a connection: `stream` fails at once, and `peer` after the segments in flight have arrived.
     pub fn reset(&mut self, stream: usize, peer: usize) {
         self.fail_stream(stream, libc::ECONNRESET);
         self.send_segment(stream, peer, Segment::Reset);
     }
 
-    /// The last holder closed it.
+    /// Handles the last close of a stream: sends a FIN, or a reset if data is unread.
     pub(super) fn stream_closed(&mut self, stream: &Stream) {
         let Some(peer) = stream.peer.filter(|_| !stream.is_broken) else { return };
         let is_cut_short = stream.arrived_bytes > 0 || stream.in_flight_bytes > 0;
@@ -317,7 +309,6 @@ impl World {
         self.enqueue(peer, if is_cut_short { Segment::Reset } else { Segment::Fin }, delay);
     }
 
-    /// Begins to listen.
     pub fn listen(&mut self, open: usize) -> i32 {
         let Some(stream) = self.descriptors.stream(open) else { return -libc::EINVAL };
         let address = stream.local;
@@ -338,7 +329,7 @@ impl World {
         }
     }
 
-    /// Begins to connect.
+    /// Starts a non-blocking connect.
     pub fn connect(&mut self, open: usize, remote: Address) -> i32 {
         let machine = self.machine();
         let port = self.network.next_port();
@@ -393,7 +384,7 @@ impl World {
         self.enqueue(open, Segment::Connected, delay);
     }
 
-    /// The next connection of a listener.
+    /// Takes the next connection from a listener's backlog.
     pub fn accept(&mut self, open: usize) -> Result<usize, i32> {
         match self.descriptors.get(open).map(|open| &mut open.kind) {
             Some(FileKind::Listener(listener)) => listener.backlog.pop_front().ok_or(libc::EAGAIN),

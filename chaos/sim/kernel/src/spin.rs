@@ -1,30 +1,27 @@
-//! Threads that wait without a system call: they read a word again and again, which only another thread changes.
+//! Detects and suspends threads that busy-wait on memory without making system calls.
 //!
-//! A timer looks at the running thread. When all of its registers and the top of its stack are what they were at earlier looks, and it called nobody in between,
-//! it does nothing but wait, whenever the look came; so it gives way, and runs stay the same. A thread that computes has other registers
-//! each time, and is left alone.
+//! A timer samples the running thread. If its registers and the top of its stack match earlier samples, with no simulated call in between, the thread is spinning. It is then suspended, which is deterministic because its state does not depend on when the sample was taken. A thread that computes has different registers in each sample, and is left alone.
 
 use super::gate::{self, real_syscall};
 use super::threads;
 use super::world::try_with;
 
-/// How often the timer looks, microseconds of computing.
+/// Sampling interval, in CPU time.
 const SAMPLE_INTERVAL_US: i64 = 1_000;
-/// The registers, with the instruction's address and the flags, and a digest of the top of the stack, where loops have counters too.
+/// Words per sample: the registers, including the instruction pointer and flags, and a digest of the top of the stack, which may hold loop counters.
 const REGISTERS: usize = 19;
-/// Bytes of the stack that are looked at, from below the red zone on.
+/// A sample covers `STACK_BYTES` of the stack, starting at the bottom of the red zone.
 const RED_ZONE_BYTES: usize = 128;
 const STACK_BYTES: usize = 1024;
-/// So many looks at the same state are no chance.
+/// Number of repeated samples after which a thread counts as spinning.
 const REPEATS_MIN: u32 = 3;
-/// How long a thread that only waits is left out at first, nanoseconds of the world; twice as long each time, since each look at it costs
-/// real time.
+/// Initial suspension of a spinning thread, in world time. Doubles with each suspension, because every sample costs real time.
 const SUSPEND_NS: u64 = 400_000;
 const DOUBLINGS_MAX: u32 = 3;
-/// Loops of so many instructions are recognised for certain.
+/// Spin loops of up to this many instructions are always detected.
 const SAMPLES_KEPT: usize = 12;
 
-/// What a thread's registers were at the last looks.
+/// The most recent samples of one thread.
 #[derive(Default)]
 pub struct SpinDetector {
     seen: [[i64; REGISTERS]; SAMPLES_KEPT],
@@ -34,12 +31,12 @@ pub struct SpinDetector {
 }
 
 impl SpinDetector {
-    /// The thread called somebody: it does not only wait.
+    /// Discards the samples. Called when the thread makes a simulated call, which shows that it is not spinning.
     pub fn reset(&mut self) {
         (self.count, self.repeated, self.suspensions) = (0, 0, 0);
     }
 
-    /// When these were seen before: how long the thread is to be left out.
+    /// Records a sample. If the thread is spinning, returns how long to suspend it, in nanoseconds.
     fn observe(&mut self, registers: [i64; REGISTERS]) -> Option<u64> {
         if self.seen[..self.count.min(SAMPLES_KEPT)].contains(&registers) {
             self.repeated += 1;
@@ -55,7 +52,7 @@ impl SpinDetector {
     }
 }
 
-/// Begins to look.
+/// Starts the sampling timer. Returns whether it succeeded.
 pub fn start_sampling() -> bool {
     let every = libc::timeval { tv_sec: 0, tv_usec: SAMPLE_INTERVAL_US };
     let timer = libc::itimerval { it_interval: every, it_value: every };
@@ -63,18 +60,17 @@ pub fn start_sampling() -> bool {
     gate::install(libc::SIGVTALRM, on_sample) && real_syscall(libc::SYS_setitimer, arguments) == 0
 }
 
-/// Ends it.
 pub fn stop_sampling() {
     let timer: libc::itimerval = super::user::zeroed();
     real_syscall(libc::SYS_setitimer, [libc::ITIMER_VIRTUAL as usize, (&raw const timer).addr(), 0, 0, 0, 0]);
 }
 
 extern "C" fn on_sample(signal: i32, _info: *mut libc::siginfo_t, context: *mut libc::ucontext_t) {
-    // The simulation itself runs, or a thread begins or ends.
+    // The simulator's own code is running, or a thread is starting or exiting.
     if !gate::is_closed() {
         return;
     }
-    // The signal is the process's: any thread may get it, also one that sleeps until it is its turn.
+    // The signal is sent to the process, so a parked thread may receive it. Forward it to the running thread.
     let running = threads::running();
     if running != threads::thread_id() {
         let process = real_syscall(libc::SYS_getpid, [0; 6]) as usize;
@@ -90,7 +86,7 @@ extern "C" fn on_sample(signal: i32, _info: *mut libc::siginfo_t, context: *mut 
         let word = i64::from_le_bytes(word.try_into().unwrap_or_default());
         (digest ^ word).wrapping_mul(0x0000_0100_0000_01b3).rotate_left(23)
     });
-    // The interrupted thread may be inside the allocator: nothing is allocated before it is known to wait.
+    // The interrupted thread may be inside the allocator, so do not allocate until it is known to be spinning.
     let waiting = try_with(|world| world.threads.spin_detector().observe(registers));
     if let Some(suspend_ns) = waiting.flatten() {
         gate::open();

@@ -1,7 +1,6 @@
-//! The system calls, by number: which part of the world answers.
+//! Dispatches system calls to the parts of the simulation.
 //!
-//! Calls about memory go to the real kernel, since pointers are real; they come from inside the allocator, so nothing here may allocate
-//! for them, or let another thread run. Every other call is simulated, and one that is not known ends the run.
+//! Memory management calls go to the real kernel, since pointers are real. They come from inside the allocator, so handling them must not allocate or switch threads. All other calls are simulated, and an unknown call aborts the run.
 
 use super::descriptors::FileKind;
 use super::gate::real_syscall;
@@ -9,16 +8,16 @@ use super::threads::{self, pause, wait};
 use super::world::with;
 use super::{abort, disk_syscalls, exit_process, killed, socket_syscalls, user};
 
-/// Numbers below are the real kernel's: memory with a file behind it.
+/// Descriptors below this value belong to the real kernel, and are used for file-backed memory.
 const REAL_BELOW: i32 = super::descriptors::FIRST_FD;
 
-/// Threads with such names serve every machine, since sled has one pool for a process: no machine takes them with it.
+/// Name prefix of sled's pool threads. The pool is process-wide and serves all machines, so killing a machine must not kill these threads.
 const SHARED_POOL: &str = "sled-";
 
-/// An answer as the kernel gives it: an error is negative.
+/// A raw system call result: a negative value is `-errno`.
 pub type SyscallResult = isize;
 
-/// Answers a system call.
+/// Handles one system call.
 pub fn handle(number: usize, arguments: [usize; 6]) -> SyscallResult {
     let number = number as libc::c_long;
     match number {
@@ -37,7 +36,7 @@ pub fn handle(number: usize, arguments: [usize; 6]) -> SyscallResult {
         | libc::SYS_memfd_create
         | libc::SYS_sigaltstack => return real_syscall(number, arguments),
         libc::SYS_exit => threads::exit(),
-        // The lock on what is printed is one for all machines here: who holds it is neither interrupted nor killed.
+        // All machines share the stdout and stderr locks, so a thread that holds one must not be preempted or killed.
         libc::SYS_write | libc::SYS_writev if matches!(arguments[0], 1 | 2) => {
             return if killed::is_killed() { error(libc::EBADF) } else { dispatch(number, arguments) };
         }
@@ -46,7 +45,7 @@ pub fn handle(number: usize, arguments: [usize; 6]) -> SyscallResult {
     threads::tick();
     killed::exit_if_safe(number, arguments);
     let result = dispatch(number, arguments);
-    // It may have waited, and its machine may be gone since.
+    // The machine may have been killed while the call was blocked.
     killed::exit_if_safe(number, arguments);
     with(|world| {
         let (thread, now) = (world.threads.current() as u64, world.now);
@@ -63,12 +62,11 @@ pub fn handle(number: usize, arguments: [usize; 6]) -> SyscallResult {
     result
 }
 
-/// As the kernel says that something went wrong.
+/// Encodes an errno as a system call result.
 pub fn error(errno: i32) -> SyscallResult {
     -(errno as SyscallResult)
 }
 
-/// A result as the kernel says it.
 pub fn to_syscall_result(result: Result<usize, i32>) -> SyscallResult {
     result.map_or_else(error, |done| done as SyscallResult)
 }
@@ -166,7 +164,7 @@ fn dispatch(number: libc::c_long, arguments: [usize; 6]) -> SyscallResult {
     }
 }
 
-/// A number for something new.
+/// Creates an open file of the given kind, and returns a new descriptor for it.
 pub fn install_descriptor(kind: FileKind, is_blocking: bool) -> SyscallResult {
     with(|world| {
         let (machine, open) = (world.machine(), world.descriptors.create(kind));
@@ -271,9 +269,9 @@ fn fcntl([number, action, value, ..]: [usize; 6]) -> SyscallResult {
     })
 }
 
-/// Does something until it would not have to wait, when calls wait.
+/// Runs `work`. If the descriptor is in blocking mode, retries for as long as it returns `EAGAIN`.
 pub fn retry_blocking(fd: i32, mut work: impl FnMut() -> SyscallResult) -> SyscallResult {
-    /// How often a call that waits looks again, nanoseconds.
+    /// Retry interval of a blocked call.
     const POLL_NS: u64 = 100_000;
     let is_blocking = with(|world| {
         let open = world.descriptors.find(fd);

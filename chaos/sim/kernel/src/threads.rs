@@ -1,7 +1,6 @@
-//! Threads: real ones, of which one runs at a time; the seed says which is next.
+//! The scheduler. Simulated threads are real threads, of which only one runs at a time; the seed chooses the next.
 //!
-//! A thread gives its turn away where it would block, and now and then at a system call. It keeps it everywhere else, so code between
-//! two system calls runs undisturbed. Invariant: the turn is always with exactly one thread, also while one is born or ends.
+//! A thread yields its turn when it would block, and occasionally at other system calls. Code between two system calls is not preempted. Invariant: exactly one thread has the turn, even while a thread is starting or exiting.
 
 use super::gate::{self, real_syscall};
 use super::killed::DEAD_MACHINE;
@@ -11,59 +10,59 @@ use std::collections::{BTreeMap, VecDeque};
 use std::ffi::c_void;
 use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU32, Ordering};
 
-/// What a system call costs, nanoseconds.
+/// Simulated time consumed by a system call.
 const CALL_NS: u64 = 200;
-/// What giving way costs, nanoseconds: whoever spins has the time pass.
+/// Simulated time consumed by a yield, so that time advances while a thread spins.
 const YIELD_NS: u64 = 1_000;
-/// A thread is interrupted at one in so many system calls.
+/// A thread is preempted at one system call in this many.
 const PREEMPT_ONCE_IN: u64 = 24;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum State {
-    /// It runs, or could.
+    /// Running or runnable.
     Ready,
-    /// It waits to be woken.
+    /// Blocked until it is woken or times out.
     Waiting,
-    /// It ended, or its machine did.
+    /// Exited, or stopped because its machine was killed.
     Dead,
 }
 
 struct Thread {
     machine: Machine,
     state: State,
-    /// Counts its waits, so that an old timeout ends none that came later.
+    /// Incremented for each wait, so that a stale timeout cannot end a later wait.
     wait_id: u64,
     is_woken: bool,
-    /// 1 when it is its turn.
+    /// Futex word, set to 1 to give this thread the turn.
     turn: &'static AtomicU32,
-    /// Of the real thread; known once it has run.
+    /// Id of the real thread. Set when it first runs.
     id: i32,
     spin_detector: SpinDetector,
 }
 
-/// All threads.
+/// The scheduler's state.
 pub struct Threads {
     all: Vec<Thread>,
     ready: Vec<usize>,
     current: usize,
-    /// A real thread that is about to be gone: memory that it holds is reused only afterwards, or runs would differ.
+    /// A real thread that is exiting. The next thread waits until it is gone, so that its memory is reused deterministically.
     exiting: Option<i32>,
-    /// Who waits for a word of memory to change, in order.
+    /// Futex wait queues, by address.
     sleepers: BTreeMap<usize, VecDeque<usize>>,
-    /// Words that the kernel changes when a thread ends: `pthread_join` waits for them.
+    /// Futex words on which `pthread_join` waits. The real kernel clears them when a thread exits.
     joined: Vec<usize>,
-    /// Machines that stand still, and their threads that could run.
+    /// Frozen machines, each with its runnable threads that are being held back.
     frozen: BTreeMap<Machine, Vec<usize>>,
 }
 
-/// The real thread whose turn it is, for who may not touch the world; 0 while one is born.
+/// Id of the real thread that has the turn, for code that must not access the world. 0 while a thread is starting.
 static RUNNING: AtomicI32 = AtomicI32::new(0);
 
-/// Whether threads and clocks are simulated yet.
+/// Whether threads and clocks are being simulated.
 static IS_ACTIVE: AtomicBool = AtomicBool::new(false);
 
 impl Threads {
-    /// The first thread, of the simulation itself.
+    /// Creates the scheduler, with the calling thread as the first thread, on machine 0.
     pub fn new() -> Self {
         let mut threads = Self {
             all: Vec::with_capacity(4096),
@@ -95,12 +94,12 @@ impl Threads {
         turn
     }
 
-    /// Of the thread that runs.
+    /// Returns the current thread's machine.
     pub fn machine(&self) -> Machine {
         self.all[self.current].machine
     }
 
-    /// What was seen of the thread that runs.
+    /// Returns the current thread's spin detector.
     pub fn spin_detector(&mut self) -> &mut SpinDetector {
         &mut self.all[self.current].spin_detector
     }
@@ -111,17 +110,16 @@ impl Threads {
         self.all[next].turn
     }
 
-    /// The thread that runs.
     pub fn current(&self) -> usize {
         self.current
     }
 
-    /// Makes the running thread one of that machine; threads that it makes are too.
+    /// Moves the current thread to `machine`. Threads that it spawns inherit the machine.
     pub fn move_to(&mut self, machine: Machine) {
         self.all[self.current].machine = machine;
     }
 
-    /// Ends a wait. Nothing when the thread waits no more.
+    /// Wakes a thread. Does nothing if the thread is not waiting.
     pub fn wake(&mut self, thread: usize) {
         if self.all[thread].state == State::Waiting {
             self.all[thread].state = State::Ready;
@@ -130,7 +128,7 @@ impl Threads {
         }
     }
 
-    /// Wakes up to `most` of those that wait for a word; returns how many.
+    /// Wakes up to `limit` threads waiting on a futex word, and returns how many it woke.
     pub fn wake_sleepers(&mut self, word: usize, limit: usize) -> usize {
         let mut woken = 0;
         while woken < limit {
@@ -144,7 +142,7 @@ impl Threads {
         woken
     }
 
-    /// The running thread is about to wait for a word, which is the kernel's to change or a thread's.
+    /// Queues the current thread on a futex word. `is_join` means that the real kernel changes the word, rather than another thread.
     pub fn sleep_on(&mut self, word: usize, is_join: bool) {
         self.sleepers.entry(word).or_default().push_back(self.current);
         if is_join {
@@ -152,7 +150,7 @@ impl Threads {
         }
     }
 
-    /// It waits no more.
+    /// Removes the current thread from a futex word's queue.
     pub fn stop_sleeping_on(&mut self, word: usize) {
         let current = self.current;
         if let Some(sleepers) = self.sleepers.get_mut(&word) {
@@ -160,7 +158,7 @@ impl Threads {
         }
     }
 
-    /// Wakes those who wait for the end of a thread that has ended.
+    /// Wakes the threads that are joining a thread that has exited.
     fn wake_joiners(&mut self) {
         for word in std::mem::take(&mut self.joined) {
             if !self.sleepers.contains_key(&word) {
@@ -174,7 +172,7 @@ impl Threads {
         }
     }
 
-    /// The threads of that machine do nothing any more but let go of what all machines share: see [`super::killed`].
+    /// Kills a machine's threads. They keep running only to release process-wide locks; see [`super::killed`].
     pub fn kill_machine(&mut self, machine: Machine) {
         self.freeze(machine, false);
         for thread in self.all.iter_mut().filter(|thread| thread.machine == machine) {
@@ -182,7 +180,7 @@ impl Threads {
         }
     }
 
-    /// A machine stands still, or goes on.
+    /// Freezes or resumes a machine.
     pub fn freeze(&mut self, machine: Machine, is_frozen: bool) {
         if is_frozen {
             self.frozen.entry(machine).or_default();
@@ -202,7 +200,7 @@ impl World {
         }
     }
 
-    /// Who is next, when the running thread is not. Time passes when nobody can run.
+    /// Picks the next thread to run. If none is runnable, advances time to the next event.
     fn pick_next(&mut self) -> usize {
         loop {
             self.run_due_events();
@@ -223,7 +221,7 @@ impl World {
     }
 }
 
-/// Gives the turn to who is next. The running thread was put where it belongs: among those that are ready, or wait.
+/// Passes the turn to the next thread. The current thread must already be in the ready list, or be waiting.
 fn switch() {
     let (mine, next) = with(|world| {
         let me = world.threads.current;
@@ -242,7 +240,7 @@ fn hand_over(turn: &AtomicU32) {
     real_syscall(libc::SYS_futex, [turn.as_ptr().addr(), wake, 1, 0, 0, 0]);
 }
 
-/// Sleeps in earnest. Until it returns, nothing of the world may be touched.
+/// Blocks the real thread until it has the turn. The world must not be accessed before then.
 fn await_turn(turn: &AtomicU32) {
     while turn.swap(0, Ordering::Acquire) == 0 {
         let wait = (libc::FUTEX_WAIT | libc::FUTEX_PRIVATE_FLAG) as usize;
@@ -251,7 +249,7 @@ fn await_turn(turn: &AtomicU32) {
     reap();
 }
 
-/// Waits until a thread that ended is gone, and tells who joins it.
+/// Waits until the exiting real thread is gone, and wakes its joiners.
 fn reap() {
     let Some(id) = with(|world| world.threads.exiting.take()) else { return };
     let process = real_syscall(libc::SYS_getpid, [0; 6]) as usize;
@@ -262,7 +260,7 @@ fn reap() {
     with(|world| world.threads.wake_joiners());
 }
 
-/// The running thread waits until it is woken, or until that time of the world; says whether it was woken.
+/// Blocks the current thread until it is woken, or until world time `until`. Returns whether it was woken.
 pub fn wait(until: Option<u64>) -> bool {
     with(|world| {
         let current = world.threads.current;
@@ -279,13 +277,13 @@ pub fn wait(until: Option<u64>) -> bool {
     with(|world| world.threads.all[world.threads.current].is_woken)
 }
 
-/// The running thread waits so long.
+/// Blocks the current thread for the given simulated time.
 pub fn pause(nanoseconds: u64) {
     let until = with(|world| world.now + nanoseconds);
     wait(Some(until));
 }
 
-/// A system call takes its time, and another thread may be next.
+/// Advances time by the cost of a system call, and may preempt the current thread.
 pub fn tick() {
     let is_preempted = with(|world| {
         world.threads.spin_detector().reset();
@@ -297,7 +295,7 @@ pub fn tick() {
     }
 }
 
-/// `sched_yield`: others first. When there are none, the next event comes sooner.
+/// Implements `sched_yield`. If no other thread is runnable, advances time to the next event.
 pub fn yield_now() {
     with(|world| {
         world.now += YIELD_NS;
@@ -318,7 +316,7 @@ fn reschedule() {
     switch();
 }
 
-/// The running thread never runs again, but its stack and what it holds stay where they are.
+/// Stops the current thread for good, without freeing its stack or anything that it holds.
 pub fn park_forever() -> ! {
     with(|world| {
         let current = world.threads.current;
@@ -329,7 +327,7 @@ pub fn park_forever() -> ! {
     }
 }
 
-/// The real end of a thread.
+/// Passes the turn on, and exits the real thread.
 pub fn exit() -> ! {
     let next = with(|world| {
         let threads = &mut world.threads;
@@ -344,27 +342,27 @@ pub fn exit() -> ! {
     }
 }
 
-/// Threads and clocks are simulated from now on.
+/// Starts simulating threads and clocks.
 pub fn activate() {
     IS_ACTIVE.store(true, Ordering::Relaxed);
 }
 
-/// They are not any more.
+/// Stops simulating threads and clocks.
 pub fn deactivate() {
     IS_ACTIVE.store(false, Ordering::Relaxed);
 }
 
-/// Whether they are.
+/// Returns whether threads and clocks are being simulated.
 pub fn is_active() -> bool {
     IS_ACTIVE.load(Ordering::Relaxed)
 }
 
-/// The real thread whose turn it is.
+/// Returns the id of the real thread that has the turn.
 pub fn running() -> i32 {
     RUNNING.load(Ordering::Relaxed)
 }
 
-/// The real thread that asks.
+/// Returns the id of the calling real thread.
 pub fn thread_id() -> i32 {
     real_syscall(libc::SYS_gettid, [0; 6]) as i32
 }
@@ -379,10 +377,10 @@ struct SpawnInfo {
     has_started: AtomicBool,
 }
 
-/// In place of glibc's: the thread is made by that, and begins when it is its turn.
+/// Overrides glibc's `pthread_create`. glibc still creates the thread, but its body does not run until it gets the turn.
 ///
 /// # Safety
-/// As of `pthread_create`.
+/// Same requirements as `pthread_create`.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn pthread_create(
     thread: *mut u64,
@@ -391,7 +389,7 @@ unsafe extern "C" fn pthread_create(
     argument: *mut c_void,
 ) -> i32 {
     gate::open();
-    // SAFETY: the next definition of this name is glibc's, of this type.
+    // SAFETY: the next definition of this symbol is glibc's, which has this type.
     let create = unsafe {
         std::mem::transmute::<*mut c_void, Create>(libc::dlsym(libc::RTLD_NEXT, c"pthread_create".as_ptr()))
     };
@@ -402,12 +400,12 @@ unsafe extern "C" fn pthread_create(
     let turn = with(|world| world.threads.add(world.machine(), 0));
     let spawn: &'static SpawnInfo =
         Box::leak(Box::new(SpawnInfo { body, argument, turn, has_started: AtomicBool::new(false) }));
-    // SAFETY: as above; `thread_main` takes what is passed to it.
+    // SAFETY: as above, and `thread_main` expects a `SpawnInfo`.
     let code = unsafe { create(thread, attributes, thread_main, (&raw const *spawn).cast_mut().cast()) };
     if code != 0 {
         super::abort("failed to create a thread on the host");
     }
-    // Until it sleeps it runs beside us, inside glibc.
+    // Until the new thread blocks, it runs concurrently with this one, inside glibc.
     while !spawn.has_started.load(Ordering::Acquire) {
         real_syscall(libc::SYS_sched_yield, [0; 6]);
     }
@@ -416,7 +414,7 @@ unsafe extern "C" fn pthread_create(
 }
 
 extern "C" fn thread_main(spawn: *mut c_void) -> *mut c_void {
-    // SAFETY: `pthread_create` above passes one that is never freed.
+    // SAFETY: `pthread_create` above passes a leaked `SpawnInfo`.
     let spawn = unsafe { &*spawn.cast::<SpawnInfo>() };
     if !gate::register_thread() {
         super::abort("failed to enable syscall dispatch for a thread");

@@ -1,17 +1,16 @@
-//! What the world did: a digest of every step, and text for whoever wants to read it.
+//! The trace of a run: a digest of every step, and an optional text log.
 //!
-//! Writing text neither allocates nor asks the simulated system for anything, so that a run with a trace is the run without.
+//! Logging neither allocates nor calls into the simulated system, so enabling it does not change the run.
 
 use super::gate::real_syscall;
 use std::fmt::Write;
 
-/// Where the text goes, when somebody wants it: standard input, which whoever starts this process opened for it. A name of its own
-/// would be longer for one run than for another, and memory would lie elsewhere.
+/// Descriptor for the text log: standard input, which the parent process opens for writing. Passing a path instead would make the memory layout depend on the path's length.
 pub const TRACE_FILE: usize = 0;
 const BUFFER_BYTES: usize = 1 << 16;
 const LINE_BYTES_MAX: usize = 2048;
 
-/// The digest, and text on its way.
+/// The running digest and the buffered text log.
 pub struct Trace {
     digest: u64,
     steps: u64,
@@ -20,7 +19,6 @@ pub struct Trace {
 }
 
 impl Trace {
-    /// An empty one.
     pub fn new(is_enabled: bool) -> Self {
         Self { digest: 0xcbf2_9ce4_8422_2325, steps: 0, buffer: Vec::with_capacity(BUFFER_BYTES), is_enabled }
     }
@@ -33,12 +31,12 @@ impl Trace {
         }
     }
 
-    /// Whether anybody reads the text.
+    /// Returns whether the text log is enabled.
     pub fn is_enabled(&self) -> bool {
         self.is_enabled
     }
 
-    /// Adds a line to the text.
+    /// Appends a line to the text log.
     pub fn line(&mut self, now: u64, source: &str, message: std::fmt::Arguments<'_>) {
         if !self.is_enabled {
             return;
@@ -51,7 +49,7 @@ impl Trace {
         self.buffer.push(b'\n');
     }
 
-    /// Writes what is left.
+    /// Writes out the buffered text.
     pub fn flush(&mut self) {
         let mut rest = self.buffer.as_slice();
         while !rest.is_empty() {
@@ -63,13 +61,13 @@ impl Trace {
         self.buffer.clear();
     }
 
-    /// How many steps there were, and their digest.
+    /// Returns the number of steps and their digest.
     pub fn digest(&self) -> (u64, u64) {
         (self.steps, self.digest)
     }
 }
 
-/// Cuts what is too long.
+/// A writer that truncates overlong lines.
 struct Line<'a> {
     buffer: &'a mut Vec<u8>,
     remaining: usize,

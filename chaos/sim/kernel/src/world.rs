@@ -1,6 +1,6 @@
-//! The state of the simulated world, and the only way to it.
+//! The global state of the simulated world, and access to it.
 //!
-//! One thread runs at a time, so a lock is not needed; [`with`] asserts that nobody comes in twice.
+//! Only one thread runs at a time, so no lock is needed; [`with`] asserts that it is not re-entered.
 
 use super::descriptors::Descriptors;
 use super::disk::Disks;
@@ -12,54 +12,48 @@ use std::cell::UnsafeCell;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// A simulated machine; 0 is the simulation itself.
+/// The number of a simulated machine. Machine 0 runs the simulation driver.
 pub type Machine = usize;
 
-/// Everything there is.
+/// The complete state of the simulation.
 pub struct World {
-    /// Nanoseconds since the beginning.
+    /// World time: nanoseconds since the start of the simulation.
     pub now: u64,
-    /// What the seed decides.
+    /// The source of all randomness, initialised from the seed.
     pub random: Random,
-    /// Who runs, waits, and is next.
     pub threads: Threads,
-    /// What will happen, by time and then by order.
+    /// Pending events, keyed by time and sequence number.
     pub events: BTreeMap<(u64, u64), Event>,
-    /// Of the last event.
+    /// Sequence number of the most recently scheduled event.
     pub sequence: u64,
-    /// Open files, sockets and the like.
     pub descriptors: Descriptors,
-    /// Files.
     pub disks: Disks,
-    /// Links between machines.
     pub network: Network,
-    /// By machine.
     pub clocks: BTreeMap<Machine, Clock>,
-    /// What was done, as a digest and as text.
     pub trace: Trace,
 }
 
-/// What happens at a time.
+/// An event scheduled for a point in world time.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Event {
-    /// A wait of a thread ends, if it is still that one.
+    /// A thread's wait times out, unless that wait has already ended.
     Timeout { thread: usize, wait: u64 },
     /// The next segment of a stream arrives.
     Arrive { stream: usize },
-    /// A request to connect arrives.
+    /// A connection request arrives.
     Connect { stream: usize, tries: u32 },
-    /// A stream asks whether its peer is still there.
+    /// A stream sends a keep-alive probe to its peer.
     Probe { stream: usize },
 }
 
-/// How a machine's clock differs from the world's time.
+/// A machine's clock, relative to world time.
 #[derive(Clone, Copy, Debug)]
 pub struct Clock {
-    /// Nanoseconds that the wall clock is ahead.
+    /// Wall-clock skew in nanoseconds; positive means ahead.
     pub wall_offset: i64,
-    /// Parts in 1024 of the world's time that pass on this machine; 1024 for a perfect clock.
+    /// Clock speed in 1024ths of world time; 1024 means no drift.
     pub rate: u64,
-    /// When the rate was set, and what the clock showed then.
+    /// World time and clock reading at the last change of rate.
     pub since: (u64, u64),
 }
 
@@ -70,12 +64,12 @@ impl Default for Clock {
 }
 
 impl Clock {
-    /// What the machine's steady clock shows at a time of the world.
+    /// Returns the monotonic clock's reading at world time `now`.
     pub fn reading_at(&self, now: u64) -> u64 {
         self.since.1 + (now - self.since.0) * self.rate / 1024
     }
 
-    /// The time of the world at which the steady clock shows that.
+    /// Returns the world time at which the monotonic clock reaches `reading`.
     pub fn world_time_at(&self, reading: u64) -> u64 {
         self.since.0 + reading.saturating_sub(self.since.1).saturating_mul(1024).div_ceil(self.rate)
     }
@@ -83,51 +77,50 @@ impl Clock {
 
 struct WorldCell(UnsafeCell<Option<World>>);
 
-// SAFETY: only the thread whose turn it is touches the world; `threads` hands the turn over.
+// SAFETY: only the thread that has the turn accesses the world, and `threads` synchronises the handover.
 unsafe impl Sync for WorldCell {}
 
 static WORLD: WorldCell = WorldCell(UnsafeCell::new(None));
 static BORROWED: AtomicBool = AtomicBool::new(false);
 
-/// Makes the world. Once a process.
+/// Installs the world. Must be called once per process.
 pub fn init(world: World) {
-    // SAFETY: there is one thread yet.
+    // SAFETY: there is only one thread at this point.
     unsafe { *WORLD.0.get() = Some(world) };
 }
 
-/// Looks at the world, or changes it. Never blocks, and never calls itself.
+/// Runs `work` with exclusive access to the world. `work` must not block or call `with` again.
 pub fn with<T>(work: impl FnOnce(&mut World) -> T) -> T {
     assert!(!BORROWED.swap(true, Ordering::Relaxed), "the world is already borrowed");
-    // SAFETY: see `WorldCell`; `BORROWED` says that no other borrow of this thread lives.
+    // SAFETY: see `WorldCell`; `BORROWED` ensures that this thread holds no other borrow.
     let world = unsafe { &mut *WORLD.0.get() };
     let result = work(world.as_mut().expect("begun"));
     BORROWED.store(false, Ordering::Relaxed);
     result
 }
 
-/// As [`with`], for who may have interrupted that: `None` then.
+/// Like [`with`], but returns `None` if the world is already borrowed. For signal handlers.
 pub fn try_with<T>(work: impl FnOnce(&mut World) -> T) -> Option<T> {
     (!BORROWED.load(Ordering::Relaxed)).then(|| with(work))
 }
 
 impl World {
-    /// Something will happen.
+    /// Schedules `event` at world time `time`, or now if that has passed.
     pub fn schedule(&mut self, time: u64, event: Event) {
         self.sequence += 1;
         self.events.insert((time.max(self.now), self.sequence), event);
     }
 
-    /// The machine whose thread runs.
+    /// Returns the current thread's machine.
     pub fn machine(&self) -> Machine {
         self.threads.machine()
     }
 
-    /// Its clock.
+    /// Returns the current machine's clock.
     pub fn clock(&self) -> Clock {
         self.clocks.get(&self.machine()).copied().unwrap_or_default()
     }
 
-    /// Lets everything happen that is due.
     pub fn run_due_events(&mut self) {
         while let Some(entry) = self.events.first_entry() {
             if entry.key().0 > self.now {

@@ -1,4 +1,4 @@
-//! `tenfour admin bucket`: buckets without an S3 client. They begin and end as gateways have it.
+//! `tenfour admin bucket`: manages buckets without an S3 client, using the same create and delete logic as gateways.
 
 use anyhow::{Context, Result, anyhow, bail};
 use tenfour_access::acl_request::RequestedAcl;
@@ -71,7 +71,7 @@ async fn create(name: BucketName, owner: Option<&str>, cluster: &ClusterArgument
             .await
             .map_err(to_error)?;
         let (name, owner, created_ms) = (name.clone(), owner_id, now_ms());
-        // What every level understands.
+        // Prefer `CreateBucket`, which every level supports.
         let command = match settings == BucketSettings::default() {
             true => ClusterCommand::CreateBucket { name, owner, created_ms },
             false => ClusterCommand::CreateBucketWithSettings { name, owner, created_ms, settings },
@@ -114,7 +114,7 @@ async fn list(cluster: &ClusterArguments) -> Result<()> {
     Ok(())
 }
 
-/// A user as `tenfour admin user list` has it, by one of its access keys.
+/// Returns the name of the user with this access key, as `tenfour admin user list` shows it.
 fn display_name(config: &Config, access_key: &str) -> String {
     let name = config.users.get(access_key).map_or(access_key, |user| &user.display_name);
     tenfour_access::directory::printable(name).into_owned()

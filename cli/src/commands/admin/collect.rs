@@ -1,4 +1,4 @@
-//! `tenfour admin collect`: garbage collection goes on after the metadata service was restored or set back.
+//! `tenfour admin collect`: resumes garbage collection after the metadata was restored or rolled back.
 
 use anyhow::{Result, bail};
 use tenfour_daemon::connect::{ClusterArguments, connect};
@@ -16,7 +16,6 @@ pub enum CollectCommand {
     },
 }
 
-/// Does it.
 pub async fn run(command: CollectCommand) -> Result<()> {
     let CollectCommand::Resume { which: cluster } = command;
     let metadata = connect(&cluster.section()?).await?;

@@ -1,4 +1,4 @@
-//! `tenfour admin defaults`: what new buckets begin with.
+//! `tenfour admin defaults`: shows and changes the default settings of new buckets.
 
 use anyhow::{Result, bail};
 use tenfour_access::acl_request::Ownership;
@@ -8,7 +8,7 @@ use tenfour_daemon::table;
 use tenfour_metadata_client::api::cluster::IdentityChange;
 use tenfour_metadata_client::api::{ClusterCommand, ClusterRejection};
 
-/// Somebody else may change users or policies at the same moment, so often.
+/// Maximum number of attempts when users or policies are changed concurrently.
 const ATTEMPTS_MAX: usize = 10;
 
 /// On or off.
@@ -39,7 +39,7 @@ fn ownership(name: &str) -> Result<Ownership> {
     Ownership::from_name(name).ok_or_else(|| anyhow::Error::msg(text))
 }
 
-/// Changes what is named, and shows all.
+/// Applies the given options, and prints all defaults.
 pub(super) async fn run(arguments: DefaultsArguments) -> Result<()> {
     let metadata = connect(&arguments.which.section()?).await?;
     for _ in 0..ATTEMPTS_MAX {

@@ -1,4 +1,4 @@
-//! `tenfour admin encrypt`: encrypts the objects of a bucket that were stored in plain text.
+//! `tenfour admin encrypt`: encrypts the plaintext objects of a bucket.
 
 use super::kms::KmsArguments;
 use anyhow::{Context, Result, bail};
@@ -14,7 +14,7 @@ use tenfour_rdma::Fabric;
 use tenfour_report::units::ByteSize;
 use tenfour_types::BucketName;
 
-/// Copies need so much for several stripes.
+/// Enough memory to copy several stripes at once.
 const POOL_BYTES: usize = 128 << 20;
 
 /// Options of `tenfour admin encrypt`.
@@ -39,7 +39,7 @@ pub struct EncryptArguments {
     of: KmsArguments,
 }
 
-/// Encrypts them, and shows how far it is.
+/// Encrypts the bucket, showing progress.
 pub async fn run(arguments: EncryptArguments) -> Result<()> {
     let section = arguments.of.section()?;
     let config = GatewayConfig {

@@ -1,4 +1,4 @@
-//! `tenfour admin explain`: whether a user may do something, and which statement says so. It is decided where gateways decide it.
+//! `tenfour admin explain`: shows whether a user may perform an action, and which statement decides it. Uses the same policy evaluation as gateways.
 
 use anyhow::Result;
 use serde_json::json;
@@ -36,7 +36,7 @@ fn key_and_value(text: &str) -> Result<(String, String)> {
     Ok((key.to_owned(), value.to_owned()))
 }
 
-/// Prints the decision, and fails when it is a denial.
+/// Prints the decision, and fails if access is denied.
 pub async fn run(arguments: ExplainArguments) -> Result<()> {
     let config = connect(&arguments.which.section()?).await?.refresh_config().await?;
     let ExplainArguments { user, action, resource, context, json, .. } = arguments;

@@ -1,8 +1,6 @@
-//! `tenfour admin gateway`: gateways that never came back, and what they hold back.
+//! `tenfour admin gateway`: lists gateways, and ends the leases of those that will not return.
 //!
-//! What is deleted keeps its space for as long as a gateway may read it, and one that vanished may still. Its lease is ended by the metadata
-//! service after `gateway_out_after_ms`, or here at once. That is safe whatever became of it: if it lives, what it writes under that
-//! lease is refused, and it takes another one.
+//! Deleted data is not reclaimed while any gateway might still read it, including an unresponsive one. The metadata service ends such a gateway's lease after `gateway_out_after_ms`; `forget` ends it immediately. This is safe even if the gateway is alive: its writes under the old lease are rejected, and it takes a new one.
 
 use super::change;
 use anyhow::{Result, bail};

@@ -1,4 +1,4 @@
-//! `tenfour admin kms usage`: what is encrypted by which key, and what by none, counted in listings of all versions.
+//! `tenfour admin kms usage`: counts objects by encryption key, including unencrypted ones, by listing all versions.
 
 use anyhow::{Context, Result, bail};
 use indicatif::{ProgressBar, ProgressStyle};
@@ -31,24 +31,23 @@ pub struct KeyUsageArguments {
     which: ClusterArguments,
 }
 
-/// What is stored in one bucket in one way.
+/// Totals for one bucket, encryption mode and key.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 struct Usage {
     bucket: String,
     /// `SSE-S3`, `SSE-KMS`, `SSE-C` or `none`.
     encryption: &'static str,
-    /// Where the cluster or a key service has it.
+    /// Key id, if the cluster or a key service holds the key.
     key: Option<String>,
     objects: u64,
     noncurrent_versions: u64,
-    /// Of both.
+    /// Total size of current and noncurrent versions.
     bytes: u64,
 }
 
-/// Of one bucket, by mode and key.
+/// One bucket's usage, by encryption mode and key.
 type UsageByKey = BTreeMap<(&'static str, Option<String>), Usage>;
 
-/// Counts and prints.
 pub(super) async fn run(arguments: KeyUsageArguments) -> Result<()> {
     let metadata = connect(&arguments.which.section()?).await?;
     if metadata.refresh_level().await?.level < VERSIONS {

@@ -1,4 +1,4 @@
-//! `tenfour admin kms`: the cluster's own encryption keys, and the services that have others.
+//! `tenfour admin kms`: manages the cluster's encryption keys, and checks external key services.
 
 use super::key_usage::{self, KeyUsageArguments};
 use anyhow::{Context, Result, bail};
@@ -18,7 +18,7 @@ use tenfour_kms::{KeyError, KeysConfig, now_s};
 use tenfour_metadata_client::Metadata;
 use tenfour_report::units::{Period, age};
 
-/// As long as Amazon's.
+/// Default waiting period before a key is deleted, the same as in AWS KMS.
 const WAIT_DEFAULT: Period = Period(Duration::from_hours(30 * 24));
 
 /// Cluster and master key options.
@@ -128,12 +128,11 @@ impl KmsArguments {
         Ok(GatewayKeys { master_key_file: self.master_key_file.clone().or(read.master_key_file), ..read })
     }
 
-    /// How to reach the cluster.
     pub(super) fn section(&self) -> Result<ClusterSection> {
         self.which.section()
     }
 
-    /// What a gateway inside this process needs to encrypt objects.
+    /// Returns the key configuration that an in-process gateway needs to encrypt objects.
     pub(super) fn keys_config(&self) -> Result<KeysConfig> {
         self.keys()?.config()
     }
@@ -158,7 +157,6 @@ impl KmsArguments {
     }
 }
 
-/// Does it.
 pub(super) async fn run(command: KmsCommand) -> Result<()> {
     match command {
         KmsCommand::List(kms) => list(&kms).await,
@@ -300,7 +298,7 @@ async fn delete(id: &str, wait: Period, confirm: Option<String>, kms: &KmsArgume
     Ok(())
 }
 
-/// Gateways that do not have the new master key could use no key any more, and nobody can ask them here.
+/// Reseals all keys with the newest master key. A gateway that lacks it can no longer use any key, and this command cannot check that all have it.
 async fn reseal(kms: &KmsArguments) -> Result<()> {
     let masters = kms.keys()?.master_keys()?;
     let Some(new_master) = masters.iter().next_back() else { bail!("{}", KeyError::NoMasterKey) };

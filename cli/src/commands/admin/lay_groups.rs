@@ -1,7 +1,6 @@
-//! `tenfour admin lay-groups`: the placement groups of a new cluster, once all of its nodes are there.
+//! `tenfour admin lay-groups`: creates the placement groups of a new cluster.
 //!
-//! They are laid over the nodes that have registered, and a node that comes later has to be let in. A file for all hosts says which there will be, so
-//! these are waited for.
+//! The groups span the nodes that have registered; nodes that register later must be admitted explicitly. With a configuration file for all hosts, the command first waits for every node that the file lists.
 
 use anyhow::{Result, bail};
 use std::collections::BTreeMap;
@@ -17,11 +16,11 @@ use tenfour_report::sizing;
 use tenfour_types::{NodeId, Scaled};
 use tokio::time::{Instant, sleep};
 
-/// The cluster is founded, and its nodes are there, within this.
+/// Maximum time to wait for the cluster to bootstrap and for its nodes to register.
 const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(600);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Lays so many, or as many as suit the number of targets. Where there are some already, a file for all hosts is content with them.
+/// Creates `count` groups, or the recommended number for the targets. With a configuration file for all hosts, existing groups are not an error.
 pub async fn run(cluster: &ClusterArguments, count: Option<u32>) -> Result<()> {
     let expected = cluster.config.as_deref().map(expected).transpose()?.unwrap_or_default();
     let (section, deadline) = (cluster.section()?, Instant::now() + REGISTRATION_TIMEOUT.scaled());
@@ -60,7 +59,7 @@ pub async fn run(cluster: &ClusterArguments, count: Option<u32>) -> Result<()> {
     let (groups, targets, nodes) = (map.groups.len(), map.targets.len(), map.nodes.len());
     match result {
         Ok(_) => println!("{groups} placement groups over {targets} disks on {nodes} nodes"),
-        // With a file for all hosts this may run again, as jobs do; without one, scripts go by the refusal.
+        // With a file for all hosts, deployment jobs may rerun this command. Without one, scripts rely on the error.
         Err(ClusterRejection::GroupsExist) if !expected.is_empty() => {
             println!("placement groups already exist: {groups}");
         }
@@ -75,7 +74,7 @@ pub async fn run(cluster: &ClusterArguments, count: Option<u32>) -> Result<()> {
     Ok(())
 }
 
-/// The nodes that a file names, with their hosts; none where it is not for all hosts.
+/// Returns the nodes listed in a configuration file for all hosts, with their host names. Empty for any other file.
 fn expected(path: &Path) -> Result<BTreeMap<NodeId, String>> {
     let table = read_table(path)?;
     if !SharedConfig::is_shared(&table) {

@@ -1,4 +1,4 @@
-//! `tenfour admin level`: what the cluster may say and store while it is upgraded, and what it waits for.
+//! `tenfour admin level`: shows or raises the cluster's feature level, and lists the processes that an upgrade is waiting for.
 
 use anyhow::Result;
 use tenfour_daemon::connect::{ClusterArguments, connect};
@@ -14,7 +14,6 @@ pub struct LevelArguments {
     raise: bool,
 }
 
-/// Shows the level, or raises it.
 pub async fn run(arguments: LevelArguments) -> Result<()> {
     let metadata = connect(&arguments.which.section()?).await?;
     if arguments.raise {

@@ -1,4 +1,4 @@
-//! `tenfour admin`: users, buckets, quotas, nodes, gateways, metadata replicas, backups of the metadata, and the check of every shard.
+//! `tenfour admin`: manages users, buckets, quotas, nodes, gateways, metadata replicas and backups, and verifies shards.
 
 mod buckets;
 pub mod check_policies;
@@ -155,7 +155,6 @@ pub enum AdminCommand {
     },
 }
 
-/// Does it.
 pub async fn run(command: AdminCommand) -> Result<()> {
     match command {
         AdminCommand::User(command) => users::run(command).await,

@@ -1,4 +1,4 @@
-//! `tenfour admin move-group`: which replicas have which group of the metadata, and moves between them, while clients go on.
+//! `tenfour admin move-group`: shows which replicas host each metadata group, and moves groups between replicas online.
 
 use super::change;
 use anyhow::{Context, Result, bail};
@@ -61,7 +61,7 @@ pub(super) async fn run(arguments: MoveArguments) -> Result<()> {
     if arguments.wait { wait_for_move(&metadata, group, to).await } else { Ok(()) }
 }
 
-/// Refuses what could not come to an end.
+/// Rejects a move that could never finish.
 fn check(status: &MetadataStatus, group: MetaGroupId, from: u64, to: u64) -> Result<()> {
     if group.0 == 0 {
         bail!("group 0 runs on every replica and cannot be moved");
@@ -125,7 +125,7 @@ async fn wait_for_move(metadata: &Metadata, group: MetaGroupId, to: u64) -> Resu
     }
 }
 
-/// Says what came of a move that is over.
+/// Reports the outcome of a finished move, and fails if the group did not move.
 fn report_move(locations: &Locations, group: MetaGroupId, to: u64) -> Result<()> {
     if !locations.may_host(group, to) {
         bail!(
@@ -137,7 +137,7 @@ fn report_move(locations: &Locations, group: MetaGroupId, to: u64) -> Result<()>
     Ok(())
 }
 
-/// Moves the groups away that a replica has, to those that have the fewest; groups for which there is no other replica stay.
+/// Moves all groups off `replica`, to the replicas that host the fewest. A group stays if all other replicas already host it.
 pub(super) async fn evacuate(metadata: &Metadata, replica: u64) -> Result<()> {
     loop {
         let status = metadata.status().await?;
@@ -148,7 +148,7 @@ pub(super) async fn evacuate(metadata: &Metadata, replica: u64) -> Result<()> {
     }
 }
 
-/// The next group that a replica can give to another, and to which.
+/// Returns the next group to move off `replica`, and its destination.
 fn next_move(status: &MetadataStatus, replica: u64) -> Option<(MetaGroupId, u64)> {
     let groups: Vec<_> = status.groups().filter(|view| view.group.0 > 0).collect();
     let hosted_count = |host: u64| groups.iter().filter(|view| view.voters.contains(&host)).count();

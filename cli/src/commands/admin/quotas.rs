@@ -1,4 +1,4 @@
-//! `tenfour admin quota` and `tenfour admin usage`: what buckets and users hold, and how much they may.
+//! `tenfour admin quota` and `tenfour admin usage`: manage the quotas of buckets and users, and show their usage.
 
 use anyhow::{Context, Result, bail, ensure};
 use std::collections::BTreeMap;
@@ -17,9 +17,9 @@ use tenfour_report::usage::{self, BucketUsageReport};
 use tenfour_types::{BucketName, Scaled};
 use tokio::time::{Instant, sleep};
 
-/// Somebody else may change users or policies at the same moment, so often.
+/// Maximum number of attempts when users or policies are changed concurrently.
 const ATTEMPTS_MAX: usize = 10;
-/// A new cluster has counted what it holds within this, which is nothing.
+/// Maximum time to wait for the initial usage count; enough for a new, empty cluster.
 const USAGE_COUNT_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -134,7 +134,7 @@ async fn change_quota(
     }
 }
 
-/// The limits are in force when the groups have been given their shares.
+/// Changes a bucket's quota. It is enforced once the metadata groups have received their shares.
 async fn change_bucket_quota(
     metadata: &Metadata,
     name: &BucketName,
@@ -201,7 +201,7 @@ fn find<'a>(config: &'a Config, name: &BucketName) -> Result<&'a Bucket> {
 const NOT_COUNTED: &str =
     "bucket usage is still being counted, which happens once after an upgrade; try again in a few minutes";
 
-/// What buckets hold, or one of them: waits for a new cluster.
+/// Returns the usage of all buckets, or of `only`. Waits for a new cluster to finish its initial count.
 async fn fetch_usage(
     metadata: &Metadata,
     config: &Arc<Config>,
@@ -217,7 +217,6 @@ async fn fetch_usage(
     }
 }
 
-/// What is in use, and what may be.
 fn used_of_limit(used: String, limit: Option<String>) -> String {
     format!("{used} of {}", limit.unwrap_or_else(|| "any".to_owned()))
 }
@@ -264,7 +263,6 @@ async fn show(metadata: &Metadata, subject: Option<&QuotaSubject>) -> Result<()>
     Ok(())
 }
 
-/// Shows what buckets hold.
 pub(super) async fn show_usage(arguments: UsageArguments) -> Result<()> {
     let metadata = connect(&arguments.which.section()?).await?;
     let config = metadata.refresh_config().await?;

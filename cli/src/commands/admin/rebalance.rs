@@ -1,4 +1,4 @@
-//! `tenfour admin rebalance`: how fast shards move when the cluster grows or shrinks.
+//! `tenfour admin rebalance`: controls how fast shards move when the cluster grows or shrinks.
 
 use super::change;
 use anyhow::{Result, bail};
@@ -8,7 +8,7 @@ use tenfour_metadata_client::api::{ClusterCommand, ClusterQuery, ClusterResponse
 use tenfour_report::rebalancing::RemainingMoves;
 use tenfour_report::units::ByteSize;
 
-/// Changes the pace, if that is wanted, and shows it.
+/// Applies any given rate limits, and prints the current ones.
 pub(super) async fn set_rate(
     metadata: &Metadata,
     slots: Option<u32>,

@@ -1,7 +1,6 @@
-//! `tenfour admin replica`: the metadata replicas, and on which machines they are.
+//! `tenfour admin replica`: adds, replaces and removes metadata replicas.
 //!
-//! A replica that joins learns everything before it votes, and one that leaves does so in the same change: in between nobody votes who should
-//! not, and no more replicas may be lost than before or after. Each command may be repeated when it was cut off.
+//! A new replica catches up as a learner before it votes, and the replica that it replaces leaves in the same membership change. No intermediate state has an unintended voter, or a fault tolerance that differs from before or after. Every command can be rerun after an interruption.
 
 use super::move_group;
 use anyhow::{Context, Result, bail};
@@ -76,13 +75,13 @@ pub(super) async fn run(command: ReplicaCommand) -> Result<()> {
         ReplicaCommand::Replace { old, address, .. } => {
             let new =
                 metadata.replica_at(address.clone()).await.with_context(|| no_replica_message(&address))?;
-            // One that is lost since a restoration only learns. Or the command was cut off after the change, and is repeated.
+            // A replica missing since a restore is only a learner. If `new` already votes, this may be a rerun after an interruption.
             if !is_member(&status, old) && !voters.contains(&new) {
                 bail!("{}", unknown_replica_message(old, &voters));
             }
             let others = voters.iter().copied().filter(|voter| *voter != old);
             let changed: BTreeSet<u64> = others.chain([new]).collect();
-            // A change that was cut off has left both voting, and one voter more.
+            // Compare tolerances and not counts: an interrupted change leaves both replicas voting, so there is one extra voter.
             if new == old || tolerated_losses(changed.len()) < tolerated_losses(voters.len()) {
                 bail!("replica {new} at {address} is already a voter; give the address of a new replica");
             }
@@ -125,7 +124,7 @@ pub(super) async fn run(command: ReplicaCommand) -> Result<()> {
 
 const CONFIGURATION_NOTE: &str = "all processes learn of the change within a minute, and record it next to their configuration files; where they cannot write there, update `metadata` in the file before restarting them";
 
-/// Has a replica learn everything.
+/// Adds a replica as a learner, and waits for it to catch up.
 async fn join(metadata: &Metadata, status: &MetadataStatus, new: u64, address: HostPort) -> Result<()> {
     check_no_other_learner(metadata, status, new)?;
     println!("replica {new} is catching up");
@@ -152,18 +151,18 @@ fn unknown_replica_message(replica: u64, voters: &BTreeSet<u64>) -> String {
     format!("there is no replica {replica}; the voters are: {}", voters.join(", "))
 }
 
-/// Who votes in group 0, which every change comes to first.
+/// Returns the voters of group 0, to which every membership change is applied first.
 fn voters(status: &MetadataStatus) -> Result<BTreeSet<u64>> {
     let group = status.group(MetaGroupId(0)).context("no metadata replica reported the voters of group 0")?;
     Ok(group.voters.iter().copied().collect())
 }
 
-/// Whether a group still has it, if only to learn: a change may have been cut off.
+/// Whether any group still has the replica as a voter or learner, as it may after an interrupted change.
 fn is_member(status: &MetadataStatus, replica: u64) -> bool {
     status.groups().any(|group| group.voters.contains(&replica) || group.learners.contains(&replica))
 }
 
-/// At the first level a change of the voters leaves out whoever is joining meanwhile, such as one that lost its store.
+/// At the first level, a voter change drops any other learner, such as a replica that is rejoining after losing its store.
 fn check_no_other_learner(metadata: &Metadata, status: &MetadataStatus, replica: u64) -> Result<()> {
     if metadata.level() > Level::FIRST {
         return Ok(());
@@ -177,12 +176,12 @@ fn check_no_other_learner(metadata: &Metadata, status: &MetadataStatus, replica:
     }
 }
 
-/// How many of so many voters may be lost.
+/// Returns how many of `voters` voters can fail without losing the majority.
 fn tolerated_losses(voters: usize) -> usize {
     voters.saturating_sub(1) / 2
 }
 
-/// How many more may be lost when this one does not vote any more; `None`: fewer than a majority of the others is there.
+/// Returns how many further failures are tolerated once `replica` no longer votes, or `None` if the remaining voters have no live majority.
 fn tolerance_without(status: &MetadataStatus, replica: u64) -> Option<usize> {
     let mut changed = status.clone();
     for group in changed.replicas.iter_mut().flat_map(|(_, replica)| &mut replica.groups) {

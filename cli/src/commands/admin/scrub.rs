@@ -1,6 +1,6 @@
-//! `tenfour admin scrub`: every node reads all its shards now.
+//! `tenfour admin scrub`: makes every node verify all its shards now.
 //!
-//! The wish is kept by group 0: a new leader tells the nodes of it as the old one did, and a node that is away reads its disks when it is back.
+//! The request is stored in group 0, so it survives a leader change, and a node that is down scrubs when it returns.
 
 use anyhow::{Result, bail};
 use indicatif::{ProgressBar, ProgressStyle};
@@ -16,12 +16,11 @@ use tenfour_report::scrub::{bad_shards, sum};
 use tenfour_types::{NodeId, Scaled};
 use tokio::time::{Instant, sleep};
 
-/// How often progress is looked at.
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
-/// Repair has so long for each bad shard that is left, before this command says that there are some.
+/// Stop waiting for repair if the number of bad shards has not decreased for this long.
 const REPAIR_STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Has everything read now, and waits for it if that is wanted.
+/// Starts a scrub on all nodes; with `wait`, waits for it and for the resulting repairs.
 pub async fn run(section: &ClusterSection, wait: bool) -> Result<()> {
     let metadata = connect(section).await?;
     let before = sum(&cluster_status(&metadata).await?);
@@ -51,7 +50,7 @@ pub async fn run(section: &ClusterSection, wait: bool) -> Result<()> {
     }
 }
 
-/// Waits until every node that is up has read all its shards since the wish.
+/// Waits until every node that is up has completed scrub `scrub_id`.
 async fn wait_for_scrub(metadata: &Metadata, scrub_id: u64) -> Result<ScrubProgress> {
     let style = ProgressStyle::with_template("{bar:40} {bytes} of {total_bytes} read, {msg}")?;
     let bar = ProgressBar::new(0).with_style(style);
@@ -78,7 +77,7 @@ async fn wait_for_scrub(metadata: &Metadata, scrub_id: u64) -> Result<ScrubProgr
     }
 }
 
-/// Waits until repair has rebuilt what was found, for as long as it gets on.
+/// Waits until the bad shards are repaired, or repair stalls.
 async fn wait_for_repair(metadata: &Metadata, mut progress: ScrubProgress) -> Result<ScrubProgress> {
     let mut since = Instant::now();
     while progress.left > 0 && since.elapsed() < REPAIR_STALL_TIMEOUT.scaled() {

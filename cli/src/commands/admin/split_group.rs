@@ -1,4 +1,4 @@
-//! `tenfour admin split-group`: divides a group of the metadata in two, while clients go on.
+//! `tenfour admin split-group`: splits a metadata group in two, online.
 
 use super::change;
 use anyhow::{Result, bail};
@@ -89,7 +89,7 @@ fn show(metadata: &Metadata, splits: &Splits, objects: &BTreeMap<MetaGroupId, u6
     to_text(splits).iter().for_each(|split| println!("{split}"));
 }
 
-/// Waits until no group is split any more.
+/// Waits until no split is in progress.
 async fn wait_for_split(metadata: &Metadata) -> Result<()> {
     let mut last_reported = String::new();
     while let Some(now) = to_text(&splitting::fetch(metadata).await?) {

@@ -1,4 +1,4 @@
-//! `tenfour admin token`: who has a token can bring machines into the cluster by `tenfour join`, until it expires or is revoked.
+//! `tenfour admin token`: manages join tokens. A token lets its holder add machines with `tenfour join` until it expires or is revoked.
 
 use anyhow::{Context, Result, bail};
 use std::time::Duration;
@@ -10,7 +10,7 @@ use tenfour_metadata_client::JoinToken;
 use tenfour_report::units::{Period, age, format_elapsed, now_ms};
 
 const LIFETIME_DEFAULT: Period = Period(Duration::from_hours(1));
-/// Of an id, as it is shown.
+/// Length of a token id in hexadecimal digits.
 const ID_DIGITS: usize = 16;
 
 /// Subcommands of `tenfour admin token`.

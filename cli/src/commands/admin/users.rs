@@ -1,4 +1,4 @@
-//! `tenfour admin user`: who may sign requests, and with which keys.
+//! `tenfour admin user`: manages users and their access keys.
 
 use super::change;
 use anyhow::{Context, Result, bail};
@@ -20,9 +20,9 @@ use tenfour_ops::requester::directory;
 use tenfour_types::level::CLUSTER_COMMANDS;
 use tenfour_types::{MetaGroupId, ObjectKey};
 
-/// Questions for the last use of access keys that are on their way to an index group.
+/// Maximum number of concurrent last-use queries per index group.
 const QUERY_CONCURRENCY: usize = 32;
-/// So often a change is decided anew when somebody else changed users meanwhile.
+/// Maximum number of attempts when a change conflicts with concurrent identity changes.
 const ATTEMPTS_MAX: usize = 10;
 
 /// A secret key for a user.
@@ -136,7 +136,7 @@ async fn add(
     let metadata = connect(&cluster.section()?).await?;
     submit(&metadata, |config| {
         check_can_add(config, &user, has_explicit_key)?;
-        // Who has the name already keeps it where policies name users.
+        // An existing user with this name keeps it in policies.
         let same_name = directory(config).persist_user(&user.display_name);
         let documents = same_name.map(|changes| changes.documents).unwrap_or_default();
         Ok(IdentityChange { documents, put_users: vec![user.clone()], ..IdentityChange::default() })
@@ -167,8 +167,7 @@ fn check_can_add(config: &Config, user: &User, has_explicit_key: bool) -> Result
     Ok(())
 }
 
-/// Changes users as they are now. Where the cluster can have users of IAM, nothing is done that was decided before somebody else changed users:
-/// it is decided anew.
+/// Builds a change from the current configuration and commits it. At levels that support IAM, the commit is conditional on the identities' revision, and the change is rebuilt after a conflict.
 async fn submit(metadata: &Metadata, build_change: impl Fn(&Config) -> Result<IdentityChange>) -> Result<()> {
     for _ in 0..ATTEMPTS_MAX {
         let config = metadata.refresh_config().await?;
@@ -215,7 +214,7 @@ async fn list(cluster: &ClusterArguments) -> Result<()> {
         let cells = [&user.display_name, &user.access_key, state, &owned(&user.access_key), kind, used];
         cells.map(str::to_owned).to_vec()
     };
-    // Users of IAM may have no access key yet.
+    // IAM users may have no access key yet.
     let without_keys =
         directory.users().filter(|user| user.owner.is_none() && directory.keys_of(user).next().is_none());
     let without_keys = without_keys
@@ -225,7 +224,7 @@ async fn list(cluster: &ClusterArguments) -> Result<()> {
     Ok(())
 }
 
-/// When each access key was last used, of those that were. It is not known of those whose index group does not answer.
+/// Returns the time of last use of each access key. Omits unused keys, and those whose index group does not respond.
 async fn last_uses(metadata: &Metadata, config: &Config) -> BTreeMap<String, String> {
     let mut groups: BTreeMap<MetaGroupId, Vec<ObjectKey>> = BTreeMap::new();
     for key in config.users.keys().filter_map(|access_key| ObjectKey::new(access_key).ok()) {
@@ -235,7 +234,7 @@ async fn last_uses(metadata: &Metadata, config: &Config) -> BTreeMap<String, Str
     join_all(queries).await.into_iter().flatten().collect()
 }
 
-/// Of the keys that an index group knows of, until it fails to answer: with each question one waits long for a group without a leader.
+/// Queries one index group. Stops at the first error, since each query to a leaderless group takes long to time out.
 async fn last_uses_in(
     metadata: &Metadata,
     group: MetaGroupId,
@@ -249,7 +248,7 @@ async fn last_uses_in(
     let mut found = Vec::new();
     while let Some(Ok((key, used))) = responses.next().await {
         if let Some(used) = used {
-            // To the minute: it is no more exact than a quarter of an hour.
+            // Truncate to minutes: the time is only accurate to 15 minutes.
             let date = iso_date(used.at_ms / 60_000 * 60_000).replace(":00.000Z", "Z");
             found.push((key.as_str().to_owned(), date));
         }
@@ -257,7 +256,7 @@ async fn last_uses_in(
     found
 }
 
-/// Removes a user with all its access keys, and what IAM knows of it.
+/// Removes a user with all its access keys and IAM state.
 async fn remove(access_key: &str, cluster: &ClusterArguments) -> Result<()> {
     let metadata = connect(&cluster.section()?).await?;
     submit(&metadata, |config| {
@@ -266,7 +265,7 @@ async fn remove(access_key: &str, cluster: &ClusterArguments) -> Result<()> {
         }
         let directory = directory(config);
         let holder = directory.holder_of(access_key).map(|user| user.entity.name.as_str());
-        // An access key may be the name of another user, but for the case of its letters.
+        // The lookup by name ignores case, so it may find a different user.
         let belongs_to_user = |name: &&str| {
             directory.user(name).is_ok_and(|user| user.key_records().any(|key| key == access_key))
         };
@@ -298,13 +297,13 @@ async fn rotate_secret(access_key: &str, secret: SecretArguments, cluster: &Clus
     })
     .await?;
     let user = User { secret_key, ..find(&*metadata.refresh_config().await?, access_key)?.clone() };
-    // Before it is printed: who reads that may stop early.
+    // Save before printing, since the reader may close the pipe early.
     let saved = save_root_credentials(cluster, &user);
     print_keys(&user);
     saved.context("the secret key was changed, but saving it in the cluster's directory failed")
 }
 
-/// The folder of a cluster that `tenfour up` runs holds the root user's keys: they stay right.
+/// Updates the root credentials file of a `tenfour up` cluster, if it holds this user's keys.
 fn save_root_credentials(cluster: &ClusterArguments, user: &User) -> Result<()> {
     let file = cluster.data.join("credentials");
     if cluster.config.is_some() || config::read::<Credentials>(&file)?.access_key != user.access_key {
@@ -323,7 +322,7 @@ fn print_keys(user: &User) {
     );
 }
 
-/// Disables all access keys of a user. Takes one again: others may have been made inactive for a reason.
+/// Disabling affects all of the user's access keys. Enabling affects only the given key, since the others may have been deactivated deliberately.
 async fn set_enabled(cluster: &ClusterArguments, access_key: &str, enabled: bool) -> Result<()> {
     let metadata = connect(&cluster.section()?).await?;
     submit(&metadata, |config| {

@@ -1,4 +1,4 @@
-//! The place of a machine in the cluster's file: which host it is, with an id that none ever had, and in whose place it comes.
+//! Assigns a joining machine its entry in `cluster.toml`: its host, an id that was never used, and the host that it replaces, if any.
 
 use anyhow::{Context, Result, bail};
 use std::collections::{BTreeMap, BTreeSet};
@@ -9,57 +9,54 @@ use tenfour_report::units::ByteSize;
 use tenfour_types::HostPort;
 use toml::{Table, Value};
 
-/// Ids of hosts are below this, and the disks of host 7 have the ids from 7000 on.
+/// Exclusive upper bound of host ids. The disks of host 7 are numbered from 7000.
 const HOST_ID_LIMIT: u32 = 1000;
 
-/// What the machine is to be.
+/// The requested configuration of the joining machine.
 #[derive(Clone, Debug, Default)]
 pub struct JoinOptions {
-    /// What `hostname` says there.
+    /// The machine's host name.
     pub name: String,
-    /// Where the others reach it.
+    /// The address at which other hosts reach it.
     pub address: String,
-    /// What fails together.
+    /// Its failure domain.
     pub rack: Option<String>,
-    /// What it runs; empty: what the file says, else a node.
+    /// If empty, the roles in `cluster.toml`, or else a node.
     pub roles: Vec<String>,
-    /// The folders of its disks; empty: those of all nodes.
+    /// Disk directories; if empty, the default for all nodes.
     pub disks: Vec<String>,
-    /// What each may fill.
+    /// Capacity to use on each disk.
     pub capacity: Option<ByteSize>,
-    /// The host in whose place it comes, by its name or id, or the number of a metadata replica.
+    /// The host that it replaces: a host name, a host id, or a metadata replica id.
     pub replaces: Option<String>,
 }
 
-/// What the cluster has, or had.
+/// Ids that the cluster uses or has used.
 #[derive(Clone, Debug, Default)]
 pub struct UsedIds {
-    /// Nodes.
     pub nodes: BTreeSet<u32>,
-    /// Those that were removed: nobody gets their numbers again.
+    /// Ids of removed nodes, which are never reused.
     pub removed: BTreeSet<u32>,
-    /// Disks.
     pub disks: BTreeSet<u32>,
-    /// Metadata replicas, and where they are.
+    /// Addresses of the metadata replicas, by id.
     pub replicas: BTreeMap<u64, HostPort>,
 }
 
-/// A machine's place.
+/// The host entry assigned to a machine.
 #[derive(Debug)]
 pub struct HostAssignment {
-    /// The id of the host.
     pub id: u32,
-    /// The text of `cluster.toml`, with it.
+    /// The text of `cluster.toml`, including this host.
     pub text: String,
-    /// What was added for it; none where the file had it already.
+    /// The section added for this host; `None` if the file already listed it.
     pub section: Option<String>,
 }
 
-/// The host that is gone for good, and its metadata replica.
+/// A permanently lost host, and its metadata replica.
 struct ReplacedHost {
     host: Option<u32>,
     replica: Option<u64>,
-    /// The replica has another number than the file says: it lost its store once.
+    /// The replica's id differs from the one in the file, because it once lost its store.
     is_renumbered: bool,
 }
 
@@ -70,7 +67,7 @@ impl UsedIds {
         has_replica || roles.any(|role| role == "node") && self.nodes.contains(&host.id)
     }
 
-    /// Whether nothing is left of a host but its number.
+    /// Returns whether the host's node was removed, and it has no replica either.
     fn is_removed(&self, id: u32) -> bool {
         self.removed.contains(&id) && !self.replicas.contains_key(&id.into())
     }
@@ -84,7 +81,7 @@ impl UsedIds {
     }
 }
 
-/// Finds the place. `base` is the file as a replica's host has it, and the cluster knows the hosts that have joined since.
+/// Assigns the host entry. `base` is `cluster.toml` from a replica's host; `config` has the hosts that have joined since.
 pub fn assign(base: &str, config: &Config, used: &UsedIds, options: &JoinOptions) -> Result<HostAssignment> {
     let mut joined = hosts(config);
     joined.retain(|id, _| !used.is_removed(*id));
@@ -92,7 +89,7 @@ pub fn assign(base: &str, config: &Config, used: &UsedIds, options: &JoinOptions
     let listed: BTreeSet<u32> = SharedConfig::read(parse_table(base)?)
         .map_or_else(|_| BTreeSet::new(), |shared| shared.ids().collect());
     joined.retain(|id, _| !listed.contains(id));
-    // An attempt that was cut off goes on under its id.
+    // An interrupted join resumes with the same id.
     let earlier =
         joined.iter().find(|(id, section)| !used.contains(**id) && has_name(section, &options.name));
     let earlier = earlier.map(|(id, _)| *id);
@@ -132,7 +129,7 @@ pub fn assign(base: &str, config: &Config, used: &UsedIds, options: &JoinOptions
     Ok(HostAssignment { id, text: text + &section, section: Some(section) })
 }
 
-/// Two machines of one name that join at the same time would get one id, and with it each other's disks.
+/// Two machines with the same name that join concurrently would get the same host id, and thus the same disk ids.
 fn reject_duplicate_name(
     joined: &BTreeMap<u32, String>,
     used: &UsedIds,
@@ -153,7 +150,7 @@ fn parse_table(text: &str) -> Result<Table> {
     text.parse().context("the cluster's configuration file is invalid")
 }
 
-/// What the section of a host says.
+/// Reads a string option from a `[[host]]` section.
 fn host_option(section: &str, option: &str) -> Option<String> {
     parse_table(section).ok()?.get("host")?.get(0)?.get(option)?.as_str().map(str::to_owned)
 }
@@ -183,7 +180,7 @@ fn find_replaced(shared: &SharedConfig, used: &UsedIds, name: &str) -> Result<Re
     Ok(ReplacedHost { host: Some(host.id), replica, is_renumbered: replica != configured_replica })
 }
 
-/// What is added to the file.
+/// Builds the `[[host]]` section for `cluster.toml`.
 fn section(id: u32, options: &JoinOptions, replaced: Option<&ReplacedHost>) -> String {
     let quoted = |text: &str| Value::String(text.to_owned()).to_string();
     let mut text = format!("\n[[host]]\nname = {}\nid = {id}\n", quoted(&options.name));
@@ -281,7 +278,7 @@ mod tests {
             let replica: MetaFile = part.try_into().unwrap();
             assert_eq!((replica.id, replica.replaces), (5, Some(2)), "{name}");
         }
-        // It lost its store once, and has had another number since.
+        // Replica 2 once lost its store, and now has id 4.
         let mut taken = used();
         let address = taken.replicas.remove(&2).unwrap();
         taken.replicas.insert(4, address);

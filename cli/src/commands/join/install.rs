@@ -1,4 +1,4 @@
-//! Writes what a machine needs to run its part of the cluster, where the packages' units look for it.
+//! Writes a joining machine's configuration, keys and directories, where the packaged systemd units expect them.
 
 use anyhow::{Context, Result, bail};
 use std::fs::{self, DirBuilder};
@@ -11,7 +11,7 @@ use tenfour_daemon::mounts::{is_mount_point, require_mounted};
 use tenfour_daemon::process::check_capacity;
 use tenfour_types::HostPort;
 
-/// The text of `cluster.toml` for a machine that has its files in another folder than the replica's host.
+/// Returns `cluster.toml` with its paths rewritten from the replica host's configuration directory to `config_dir`.
 pub fn relocated_config(bundle: &JoinBundle, config_dir: &Path) -> String {
     let (from, to) = (bundle.folder.display(), config_dir.display());
     let mut text = bundle.file.clone();
@@ -21,7 +21,7 @@ pub fn relocated_config(bundle: &JoinBundle, config_dir: &Path) -> String {
     text
 }
 
-/// Refuses a folder in which something else would count, or would be lost.
+/// Fails if `config_dir` has files that would take precedence over the new configuration, or that joining would overwrite.
 pub fn check_no_conflicts(config_dir: &Path, shared: &SharedConfig, bundle: &JoinBundle) -> Result<()> {
     let (file, cluster) = (config_dir.join("cluster.toml"), shared.section()?);
     if file.try_exists().with_path(&file)?
@@ -80,7 +80,7 @@ pub fn create_disk_dirs(node: &NodeFile, config_dir: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Writes the file for all hosts, the keys, and where the metadata replicas are.
+/// Writes the shared configuration file, the keys, and the addresses of the metadata replicas.
 pub fn write_files(
     config_dir: &Path,
     text: &str,
@@ -94,7 +94,7 @@ pub fn write_files(
         write_key(&file, key)?;
     }
     save_replicas(&file, &cluster.id, replicas)?;
-    // Last: once it is there, processes start by it.
+    // Written last, since processes can start as soon as it exists.
     replace_private_text(&file, text)?;
     Ok(file)
 }
@@ -104,7 +104,7 @@ fn write_key(file: &Path, key: &str) -> Result<()> {
     replace_private_text(file, key)
 }
 
-/// Makes the folder for configuration where a package has not.
+/// Creates the configuration directory, unless a package already did.
 pub fn create_config_dir(dir: &Path) -> Result<()> {
     let created = DirBuilder::new().mode(0o700).recursive(true).create(dir);
     created.with_context(|| format!("failed to create {}", dir.display()))

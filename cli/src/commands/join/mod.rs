@@ -1,7 +1,6 @@
-//! `tenfour join`: brings this machine into a cluster that runs.
+//! `tenfour join`: adds this machine to a running cluster.
 //!
-//! A token opens an encrypted connection to a metadata replica, which hands out the cluster's file and keys. With these the machine is a member, and
-//! does the rest itself: it takes an id that no host ever had, writes its files, and says what is left to do.
+//! A join token opens an encrypted connection to a metadata replica, which returns the cluster's configuration and keys. The machine is then a member, and does the rest itself: it takes a host id that was never used, writes its files, and prints the remaining steps.
 
 mod assignment;
 mod install;
@@ -22,9 +21,8 @@ use tenfour_rdma::ClusterKey;
 use tenfour_report::units::ByteSize;
 use tenfour_types::{HostPort, is_host_name};
 
-/// Where metadata replicas listen, if nothing else is said.
 const DEFAULT_REPLICA_PORT: u16 = 9101;
-/// Systemd runs where this is.
+/// Exists if systemd is running.
 const SYSTEMD_RUN_DIR: &str = "/run/systemd/system";
 
 /// Options of `tenfour join`.
@@ -65,7 +63,7 @@ pub struct JoinArguments {
     start: bool,
 }
 
-/// With the usual port, where none is said.
+/// Parses a replica's address; the port defaults to `DEFAULT_REPLICA_PORT`.
 fn parse_replica(text: &str) -> Result<HostPort> {
     let text = text.trim();
     match text.trim_start_matches('[').trim_end_matches(']').parse::<IpAddr>() {
@@ -75,7 +73,6 @@ fn parse_replica(text: &str) -> Result<HostPort> {
     }
 }
 
-/// Joins.
 pub async fn run(arguments: JoinArguments) -> Result<()> {
     let has_systemd = Path::new(SYSTEMD_RUN_DIR).exists();
     if arguments.start && !has_systemd {
@@ -105,7 +102,7 @@ pub async fn run(arguments: JoinArguments) -> Result<()> {
     let replicas: Vec<HostPort> = metadata.replicas().borrow().addresses.values().cloned().collect();
     let needs_master = roles.contains(&"gateway") && shared.master_key_file().is_some();
     if needs_master && bundle.master_key.is_none() {
-        // It may be on the hosts of some replicas only.
+        // Only some of the replicas' hosts may have the master key.
         for other in replicas.iter().filter(|other| **other != arguments.address) {
             if let Ok((other_bundle, _)) = fetch_bundle(other, &arguments.token, &request).await
                 && other_bundle.master_key.is_some()
@@ -129,7 +126,7 @@ pub async fn run(arguments: JoinArguments) -> Result<()> {
     Ok(())
 }
 
-/// Starts the processes, or says how.
+/// Starts the processes with `--start`; otherwise prints the commands to do so.
 fn start(arguments: &JoinArguments, file: &Path, roles: &[&str], has_units: bool) -> Result<()> {
     let units: Vec<String> = roles.iter().map(|role| format!("tenfour@{role}")).collect();
     if arguments.start {
@@ -148,7 +145,7 @@ fn start(arguments: &JoinArguments, file: &Path, roles: &[&str], has_units: bool
     Ok(())
 }
 
-/// What the cluster waits for, once the processes run.
+/// Prints what the operator must do once the processes are running.
 fn print_next_steps(shared: &SharedConfig, host: &Host, file: &Path) {
     let file = file.display();
     match shared.process_config(host, "meta").map(|process_config| process_config.get("replaces").cloned()) {
@@ -174,7 +171,7 @@ impl JoinArguments {
         if roles.is_empty() && self.replace.is_some() {
             roles.push("meta".to_owned());
         }
-        // A slip in a range is better found before anything is done.
+        // Catch an invalid range before changing anything.
         self.disks.iter().try_for_each(|disks| expand(disks).map(drop))?;
         Ok(JoinOptions {
             name: self.host.clone().unwrap_or_else(hostname),
@@ -188,7 +185,7 @@ impl JoinArguments {
     }
 }
 
-/// What a replica hands out, and the address by which this machine reached it.
+/// Fetches the join bundle from a replica. Also returns the local address of the connection.
 async fn fetch_bundle(
     at: &HostPort,
     token: &JoinToken,
@@ -200,7 +197,7 @@ async fn fetch_bundle(
     Ok((bundle, response.local_address.to_string()))
 }
 
-/// As a member, which this machine is from now on.
+/// Connects to the metadata service with the cluster key from the bundle.
 async fn connect(section: &ClusterSection, bundle: &JoinBundle, at: &HostPort) -> Result<Metadata> {
     section.apply_to_process();
     let others = section.metadata.iter().filter(|other| *other != at);
@@ -213,7 +210,7 @@ async fn connect(section: &ClusterSection, bundle: &JoinBundle, at: &HostPort) -
     Metadata::connect(config).await.context("failed to connect to the metadata service with the cluster key")
 }
 
-/// Finds a place, sees that it can be filled, and has the cluster remember it.
+/// Assigns a host id, validates the resulting configuration, and records the host in the cluster.
 async fn register_host(
     metadata: &Metadata,
     base: &str,
@@ -251,7 +248,7 @@ async fn register_host(
     }
 }
 
-/// Whether the processes can be configured like this, and their disks are there.
+/// Checks that the host's process configurations are valid and its disks are mounted, and creates missing disk directories.
 fn validate(assignment: &HostAssignment, into: &Path) -> Result<()> {
     let shared = SharedConfig::read(assignment.text.parse()?)?;
     let this_host = shared

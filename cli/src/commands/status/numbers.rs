@@ -1,4 +1,4 @@
-//! The numbers of nodes and disks: an operator gives a new one a number that none ever had, and sees here which that is.
+//! Reports the used node and disk ids, so that an operator can pick one that was never used.
 
 use anyhow::{Result, bail};
 use serde_json::{Value, json};
@@ -6,22 +6,21 @@ use std::collections::BTreeSet;
 use tenfour_metadata_client::api::{ClusterQuery, ClusterResponse};
 use tenfour_metadata_client::{Metadata, MetadataError};
 
-/// Disks from this number on are numbered by the cluster.
+/// Disk ids from here on are assigned by the cluster.
 const FIRST_ASSIGNED_ID: u32 = 1_000_000;
-/// In a file for all hosts, disks that are numbered by their folders have numbers from here on.
+/// Disk ids that a shared configuration file derives from directory names start here.
 const FIRST_DIR_DERIVED_ID: u32 = 1000;
 
-/// The numbers that were used.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct UsedIds {
     nodes: BTreeSet<u32>,
     disks: BTreeSet<u32>,
-    /// Whether those of nodes and disks are among them that were removed.
+    /// Whether the ids of removed nodes and disks are included.
     is_complete: bool,
 }
 
 impl UsedIds {
-    /// Those in the map, and those that were removed.
+    /// Fetches the ids in the cluster map, and those of removed nodes and disks.
     pub async fn fetch(metadata: &Metadata) -> Result<Self> {
         let map = metadata.map();
         let mut used = Self {
@@ -35,7 +34,7 @@ impl UsedIds {
                 used.disks.extend(targets.iter().map(|target| target.0));
             }
             Ok(_) => bail!("unexpected response type from the metadata service"),
-            // Nobody can say while the cluster is upgraded.
+            // The query is unavailable until the upgrade has raised the level.
             Err(MetadataError::Level { .. }) => used.is_complete = false,
             Err(error) => return Err(error.into()),
         }
@@ -46,7 +45,7 @@ impl UsedIds {
         self.is_complete.then(|| self.nodes.last().map_or(1, |last| last + 1))
     }
 
-    /// None that a disk may get by its folder, as long as there are others.
+    /// Avoids the range of directory-derived ids while lower ones are free.
     fn next_disk(&self) -> Option<u32> {
         let after = |below| self.disks.range(..below).next_back().map_or(1, |last| last + 1);
         let next = match after(FIRST_DIR_DERIVED_ID) {
@@ -56,13 +55,12 @@ impl UsedIds {
         (self.is_complete && next < FIRST_ASSIGNED_ID).then_some(next)
     }
 
-    /// For people; nothing while the cluster is upgraded.
+    /// Returns `None` while the cluster is being upgraded.
     pub fn to_text(&self) -> Option<String> {
         let (node, disk) = (self.next_node()?, self.next_disk()?);
         Some(format!("next free ids: node {node}, disk {disk}"))
     }
 
-    /// For programs.
     pub fn as_json(&self) -> Value {
         json!({
             "nodes": self.nodes, "disks": self.disks, "next_node": self.next_node(), "next_disk": self.next_disk(),

@@ -1,4 +1,4 @@
-//! An archive as `tar -xzf` reads it (POSIX ustar, compressed by gzip), written as it is made.
+//! A streaming writer of gzip-compressed POSIX ustar archives, readable by `tar -xzf`.
 
 use flate2::Compression;
 use flate2::write::GzEncoder;
@@ -12,12 +12,11 @@ pub(super) struct Archive {
 }
 
 impl Archive {
-    /// In an empty file; members are of this time, seconds since 1970.
+    /// `file` must be empty. `time` is the members' modification time, in seconds since the Unix epoch.
     pub(super) fn new(file: File, time: u64) -> Self {
         Self { out: GzEncoder::new(file, Compression::default()), time }
     }
 
-    /// Adds a file.
     pub(super) fn add(&mut self, name: &str, bytes: &[u8]) -> io::Result<()> {
         self.out.write_all(&header(name, bytes.len(), self.time)?)?;
         self.out.write_all(bytes)?;
@@ -25,7 +24,7 @@ impl Archive {
         self.out.write_all(&[0; BLOCK_BYTES][..padding])
     }
 
-    /// Writes what is left; how many bytes the file has.
+    /// Writes the end-of-archive marker, syncs the file, and returns its size in bytes.
     pub(super) fn finish(mut self) -> io::Result<u64> {
         self.out.write_all(&[0; 2 * BLOCK_BYTES])?;
         let file = self.out.finish()?;

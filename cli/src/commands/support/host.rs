@@ -1,4 +1,4 @@
-//! This host: memory, load and disks, and which threads of its processes use the CPU.
+//! Collects host diagnostics: memory, load, disks, and CPU usage per thread of tenfour's processes.
 
 use anyhow::{Result, bail};
 use std::collections::BTreeMap;
@@ -8,11 +8,11 @@ use std::path::Path;
 use std::time::Duration;
 use tokio::time::sleep;
 
-/// How long threads are watched.
+/// Interval over which CPU usage is measured.
 const SAMPLE_DURATION: Duration = Duration::from_secs(5);
-/// So many of them are told of, the busiest first.
+/// Maximum number of threads listed, busiest first.
 const THREADS_MAX: usize = 200;
-/// What the kernel says of a host as a whole.
+/// Kernel files that describe the whole host.
 const STATE_FILES: [&str; 8] = [
     "/proc/version",
     "/proc/uptime",
@@ -24,20 +24,20 @@ const STATE_FILES: [&str; 8] = [
     "/proc/diskstats",
 ];
 
-/// A thread: its process, its number, and the names of both.
+/// Process id, thread id, process role and thread name.
 type Thread = (u32, u32, String, String);
 
 pub(super) fn state() -> String {
     let mut all = String::new();
     for path in STATE_FILES {
         let text = fs::read_to_string(path).unwrap_or_else(|error| format!("{error}\n"));
-        // A String takes everything.
+        // Writing to a `String` cannot fail.
         let _ = writeln!(all, "== {path}\n{text}");
     }
     all
 }
 
-/// How much of a processor each thread of this program's processes uses.
+/// Measures the CPU usage of each thread of tenfour's processes.
 pub(super) async fn threads() -> Result<String> {
     let before = ticks();
     sleep(SAMPLE_DURATION).await;
@@ -58,7 +58,7 @@ pub(super) async fn threads() -> Result<String> {
     Ok(all.iter().take(THREADS_MAX).map(line).collect())
 }
 
-/// The time that each thread has had of a processor.
+/// Returns the CPU time of each thread, in clock ticks.
 fn ticks() -> BTreeMap<Thread, u64> {
     let mut all = BTreeMap::new();
     for process in numeric_entries(Path::new("/proc")) {
@@ -79,7 +79,7 @@ fn numeric_entries(dir: &Path) -> Vec<u32> {
     entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect()
 }
 
-/// `meta`, `node` or `gateway`, of a process that runs this program.
+/// Returns `meta`, `node` or `gateway` for a tenfour process.
 fn role_of(process: &Path) -> Option<String> {
     let command = fs::read(process.join("cmdline")).ok()?;
     let command = String::from_utf8_lossy(&command).into_owned();
@@ -88,7 +88,7 @@ fn role_of(process: &Path) -> Option<String> {
     words.next().filter(|role| is_tenfour && ["meta", "node", "gateway"].contains(role)).map(str::to_owned)
 }
 
-/// Name and ticks, of the user's time and the system's. The name stands in brackets, and may have some itself.
+/// Parses a `stat` file into the name and the sum of user and system ticks. The name is in parentheses, and may itself contain some.
 fn read_stat(text: &str) -> Option<(String, u64)> {
     let (head, rest) = text.rsplit_once(") ")?;
     let (_, name) = head.split_once('(')?;

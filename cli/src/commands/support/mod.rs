@@ -1,7 +1,6 @@
-//! `tenfour support`: one file with what somebody needs who is to help: logs, configuration without secrets, how the cluster fares, its metrics,
-//! and what the processes of this host spend their time on.
+//! `tenfour support`: creates a support bundle with logs, redacted configuration, cluster status, metrics, and the CPU usage of this host's processes.
 //!
-//! Everything is bounded, and what cannot be had is left out with the reason. No key is read for it, and no object.
+//! Every part is bounded, and unavailable parts are listed with the reason. No keys or objects are collected.
 
 mod archive;
 mod host;
@@ -25,15 +24,14 @@ use tenfour_types::Scaled;
 use tokio::process::Command;
 use tokio::time::timeout;
 
-/// So much of the end of each log is packed.
+/// Maximum size of the tail that is included from each log.
 const LOG_BYTES_MAX: u64 = 8 << 20;
-/// So many logs, the newest first.
+/// Maximum number of logs included, newest first.
 const LOGS_MAX: usize = 200;
-/// A command has so long to tell what it knows.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
-/// Units whose journals are packed.
+/// The systemd units whose journals are included.
 const UNITS: &str = "tenfour*";
-/// The first member, which says what the others are.
+/// The archive's first member, which lists the others.
 const CONTENTS: &str = "CONTENTS.txt";
 
 /// Options of `tenfour support`.
@@ -46,7 +44,7 @@ pub struct SupportArguments {
     output: Option<PathBuf>,
 }
 
-/// What is packed, and what could not be.
+/// The collected files, and the reasons for those that are missing.
 #[derive(Default)]
 struct Bundle {
     members: Vec<Member>,
@@ -71,7 +69,7 @@ impl Bundle {
         }
     }
 
-    /// What is in it, a line for each member.
+    /// Returns the table of contents, one line per member.
     fn contents(&self) -> String {
         let line = |member: &Member| {
             format!(
@@ -86,10 +84,10 @@ impl Bundle {
     }
 }
 
-/// Packs it, and says what is in it.
+/// Writes the bundle and prints its contents.
 pub async fn run(SupportArguments { which: cluster, output }: SupportArguments) -> Result<()> {
     let path = output.unwrap_or_else(|| format!("tenfour-support-{}.tar.gz", now_ms() / 1000).into());
-    // Of all else it may be that nothing answers; this has to be right.
+    // Any other source may be unavailable, but the cluster's location must be valid.
     if cluster.config.is_none() && !cluster.data.join("cluster.toml").exists() {
         bail!(
             "no cluster found in {}: pass its directory with --data, or a configuration file with --config",
@@ -141,7 +139,7 @@ async fn gather(cluster: &ClusterArguments) -> Bundle {
     bundle
 }
 
-/// What another command of this program says of the same cluster.
+/// Runs another tenfour subcommand against the same cluster, and returns its output.
 async fn run_subcommand(cluster: &ClusterArguments, arguments: &[&str]) -> Result<String> {
     let mut command =
         Command::new(std::env::current_exe().context("failed to locate the tenfour executable")?);
@@ -166,7 +164,7 @@ async fn journal() -> Result<String> {
     output(command).await
 }
 
-/// What a command says, whatever came of it.
+/// Returns a command's stdout and stderr, regardless of its exit status.
 async fn output(mut command: Command) -> Result<String> {
     let output = command.stdin(Stdio::null()).kill_on_drop(true).output();
     let output = timeout(COMMAND_TIMEOUT.scaled(), output).await.context("timed out")??;
@@ -174,7 +172,7 @@ async fn output(mut command: Command) -> Result<String> {
     Ok(String::from_utf8_lossy(&combined).into_owned())
 }
 
-/// Configuration files: the one that was named and those beside it, or those of each process that `tenfour up` runs.
+/// Adds the configuration files: the `--config` file and its siblings, or those of every `tenfour up` process.
 fn add_configuration(bundle: &mut Bundle, cluster: &ClusterArguments) {
     let toml_files_in = |dir: &Path| {
         let entries = fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());

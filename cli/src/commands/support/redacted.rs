@@ -1,14 +1,14 @@
-//! Configuration without secrets. Files have none by design, since keys and tokens are in files of their own; but a URL may have one.
+//! Removes secrets from configuration. By design, keys and tokens are in separate files, but a URL may contain a secret.
 
 use tenfour_report::units::ByteSize;
 use toml::{Table, Value};
 
-/// What stands in place of a secret.
+/// Placeholder for a redacted value.
 const HIDDEN: &str = "HIDDEN";
-/// Names of options with a secret, if they say neither a file nor a size.
+/// Options whose names contain one of these are secret, unless they hold a file name or a size.
 const SECRET_OPTIONS: [&str; 4] = ["secret", "password", "token", "access_key"];
 
-/// The same options, of URLs only where they lead to.
+/// Hides secret options, and reduces URLs to their scheme and host.
 pub(super) fn redacted(table: Table) -> Table {
     table.into_iter().map(|(name, value)| (name.clone(), redact_value(&name, value))).collect()
 }
@@ -30,7 +30,7 @@ fn is_size(text: &str) -> bool {
     text.ends_with("iB") && text.parse::<ByteSize>().is_ok()
 }
 
-/// URLs with commas between them, each as [`redact_url`] shows it. A password or a path may have commas too: only a URL begins behind one.
+/// Applies [`redact_url`] to a comma-separated list. Passwords and paths may contain commas, so a comma separates only if a URL follows.
 fn redact_urls(text: &str) -> String {
     let mut urls = Vec::<String>::new();
     for part in text.split(',') {
@@ -42,7 +42,7 @@ fn redact_urls(text: &str) -> String {
     urls.iter().map(|url| redact_url(url)).collect::<Vec<_>>().join(",")
 }
 
-/// A URL without user, path and query, each of which may be what lets somebody in. Other texts stay.
+/// Hides a URL's user information, path and query, any of which may be a credential. Returns other text unchanged.
 fn redact_url(text: &str) -> String {
     let Some((scheme, rest)) = text.split_once("://") else { return text.to_owned() };
     let (authority, path) = rest.find(['/', '?', '#']).map_or((rest, ""), |at| rest.split_at(at));

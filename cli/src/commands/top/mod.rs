@@ -1,7 +1,6 @@
-//! `tenfour top`: what the cluster does now, and what is slow: requests by operation, the slowest of them, and the slowest disks and metadata
-//! replicas.
+//! `tenfour top`: shows live activity: requests by operation, and the slowest requests, disks and metadata replicas.
 //!
-//! Nodes and replicas tell of themselves, wherever this runs. Gateways are asked at their sockets, so only those of this machine are shown.
+//! Node and replica metrics are available from any machine. Gateways are queried through their Unix sockets, so only local ones are shown.
 
 mod rates;
 mod render;
@@ -18,9 +17,9 @@ use tenfour_report::cluster_status;
 use tenfour_report::units::Period;
 use tokio::time::{Instant, sleep};
 
-/// Nodes tell of their disks twice a second.
+/// Nodes report their disk metrics twice a second.
 const INTERVAL_MIN: Duration = Duration::from_secs(1);
-/// Forgets what the terminal shows, and begins at its upper left.
+/// Clears the screen and scrollback, and moves the cursor to the top left.
 const CLEAR_SCREEN: &str = "\x1b[2J\x1b[3J\x1b[H";
 
 /// Options of `tenfour top`.
@@ -39,7 +38,7 @@ pub struct TopArguments {
     json: bool,
 }
 
-/// Shows one picture after the other until it is interrupted.
+/// Refreshes the display until interrupted.
 pub async fn run(arguments: TopArguments) -> Result<()> {
     let TopArguments { which: cluster, every, once, json } = arguments;
     if every.0 < INTERVAL_MIN {

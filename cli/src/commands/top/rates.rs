@@ -1,4 +1,4 @@
-//! What happened between two looks at a cluster, as rates, and who is slower than the others.
+//! Computes rates from two samples of a cluster's metrics, and flags slow disks and replicas.
 
 use serde::Serialize;
 use std::collections::BTreeMap;
@@ -7,14 +7,14 @@ use tenfour_types::metrics::{DiskMetrics, HistogramSnapshot, ReplicaMetrics};
 use tenfour_types::{NodeId, TargetId};
 use tokio::time::Instant;
 
-/// So many of the slowest requests are shown.
+/// Number of slowest requests to show.
 const REQUESTS_MAX: usize = 10;
-/// A disk or replica is slow that takes so many times as long as most others …
+/// A disk or replica is flagged as slow if its latency exceeds the median by this factor.
 const SLOW_FACTOR: f64 = 4.0;
-/// … and so much longer, seconds: below that nobody feels it.
+/// Its latency must also exceed the median by this many seconds, so that negligible differences are not flagged.
 const SLOW_MARGIN_SECONDS: f64 = 0.01;
 
-/// A look at a cluster.
+/// A cluster's metrics at one point in time.
 pub(super) struct Sample {
     pub(super) at: Instant,
     pub(super) gateways: BTreeMap<String, RequestMetrics>,
@@ -22,16 +22,15 @@ pub(super) struct Sample {
     pub(super) replicas: BTreeMap<u64, ReplicaMetrics>,
 }
 
-/// What happened between two of them.
+/// Rates over the interval between two samples.
 #[derive(Debug, Serialize)]
 pub(super) struct Rates {
-    /// How long was measured.
+    /// Length of the interval.
     pub(super) seconds: f64,
-    /// Gateways of this machine.
+    /// Names of the gateways on this machine.
     pub(super) gateways: Vec<String>,
-    /// By what they do.
     pub(super) operations: Vec<OperationRate>,
-    /// Of the last minute or two.
+    /// Covers the last one to two minutes.
     pub(super) slowest_requests: Vec<SlowRequest>,
     /// Slowest first.
     pub(super) disks: Vec<DiskRate>,
@@ -39,22 +38,22 @@ pub(super) struct Rates {
     pub(super) replicas: Vec<ReplicaRate>,
 }
 
-/// Requests that do the same.
+/// Rates and latencies of one S3 operation.
 #[derive(Debug, Serialize)]
 pub(super) struct OperationRate {
     pub(super) operation: String,
     pub(super) per_second: f64,
     pub(super) errors_per_second: f64,
-    /// Until the first byte of the answer, of one in two and of 99 in 100.
+    /// Time to the first byte of the response.
     pub(super) first_byte_p50_seconds: Option<f64>,
     pub(super) first_byte_p99_seconds: Option<f64>,
-    /// Until the last one.
+    /// Time to the last byte of the response.
     pub(super) p99_seconds: Option<f64>,
     pub(super) received_bytes_per_second: f64,
     pub(super) sent_bytes_per_second: f64,
 }
 
-/// A disk. Means are of what it did meanwhile, or since its node started when it did nothing.
+/// Rates of one disk. Mean latencies cover the interval or, if the disk was idle, the time since its node started.
 #[derive(Debug, Serialize)]
 pub(super) struct DiskRate {
     pub(super) node: u32,
@@ -64,23 +63,23 @@ pub(super) struct DiskRate {
     pub(super) write_seconds: Option<f64>,
     pub(super) flush_seconds: Option<f64>,
     pub(super) read_seconds: Option<f64>,
-    /// For how long it has been at what it does now.
+    /// How long the current operation has been running.
     pub(super) busy_seconds: f64,
     pub(super) waiting: u64,
     pub(super) errors: u64,
-    /// Much slower than most others.
+    /// Whether the disk is much slower than the median.
     pub(super) is_slow: bool,
 }
 
-/// A metadata replica. Means as of disks.
+/// Rates of one metadata replica. Means are computed as in `DiskRate`.
 #[derive(Debug, Serialize)]
 pub(super) struct ReplicaRate {
     pub(super) replica: u64,
     pub(super) flushes_per_second: f64,
     pub(super) flush_seconds: Option<f64>,
-    /// Of commands in the groups that it leads.
+    /// Mean commit latency in the groups that the replica leads.
     pub(super) commit_seconds: Option<f64>,
-    /// Much slower than most others.
+    /// Whether the replica is much slower than the median.
     pub(super) is_slow: bool,
 }
 
@@ -105,7 +104,7 @@ impl Rates {
 fn operations(before: &Sample, after: &Sample, seconds: f64) -> Vec<OperationRate> {
     let mut all = BTreeMap::<String, OperationMetrics>::new();
     for (gateway, metrics) in &after.gateways {
-        // Of one that did not answer before, it is not known what happened meanwhile.
+        // Skip gateways that are missing from the earlier sample, since they have no baseline.
         let Some(old) = before.gateways.get(gateway) else { continue };
         let mut old = old.by_operation();
         for (operation, new) in metrics.by_operation() {
@@ -133,12 +132,12 @@ fn operations(before: &Sample, after: &Sample, seconds: f64) -> Vec<OperationRat
     rates
 }
 
-/// A gateway that was started again has begun anew.
+/// A counter that decreased was reset by a gateway restart.
 fn counter_delta(before: u64, after: u64) -> u64 {
     after.checked_sub(before).unwrap_or(after)
 }
 
-/// How long something took on average meanwhile, or ever.
+/// Returns the mean latency over the interval, or the overall mean if the interval has no samples.
 fn mean(before: Option<&HistogramSnapshot>, after: &HistogramSnapshot) -> Option<f64> {
     before.and_then(|before| after.since(before).mean()).or_else(|| after.mean())
 }
@@ -167,7 +166,7 @@ fn disks(before: &Sample, after: &Sample, seconds: f64) -> Vec<DiskRate> {
         }
     };
     let mut rates: Vec<_> = after.disks.iter().map(rate).collect();
-    // Who hangs has ended nothing for as long as it does.
+    // A hung disk completes no operations, so the age of its current one counts too.
     let slowness = |disk: &DiskRate| {
         let writing = disk.write_seconds.unwrap_or(0.0) + disk.flush_seconds.unwrap_or(0.0);
         writing.max(disk.read_seconds.unwrap_or(0.0)).max(disk.busy_seconds)
@@ -203,7 +202,7 @@ fn replicas(before: &Sample, after: &Sample, seconds: f64) -> Vec<ReplicaRate> {
     rates
 }
 
-/// Who takes longer than this is slow; all of them, slowest first.
+/// Returns the latency above which a disk or replica is slow. `all` must be sorted.
 fn slow_threshold(all: &[f64]) -> f64 {
     let median = all.get(all.len() / 2).copied().unwrap_or(0.0);
     if all.len() < 2 { f64::INFINITY } else { (median * SLOW_FACTOR).max(median + SLOW_MARGIN_SECONDS) }
@@ -250,7 +249,7 @@ mod tests {
         assert_eq!((first.node, first.disk, first.is_slow), (7, 70, true));
         assert!((first.flush_seconds.unwrap() - 0.2).abs() < 1e-9, "the mean must cover only the interval");
         assert!(rates.disks[1..].iter().all(|disk| !disk.is_slow));
-        // When nothing happens, what happened before is shown.
+        // An idle interval falls back to the overall means.
         let rates = Rates::between(&sample(5, start, &after), &sample(10, start, &after));
         assert_eq!((rates.disks[0].node, rates.disks[0].writes_per_second), (7, 0.0));
     }

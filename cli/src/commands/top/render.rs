@@ -1,13 +1,13 @@
-//! The picture for a terminal. What clients have sent is shown as text, whatever it would do to a terminal.
+//! Terminal output of `tenfour top`. Control characters in client-supplied text are replaced.
 
 use super::rates::{DiskRate, OperationRate, Rates, ReplicaRate};
 use tenfour_daemon::table;
 use tenfour_ops::counters::SlowRequest;
 use tenfour_report::units::ByteSize;
 
-/// So many disks are shown.
+/// Maximum number of disks shown.
 const DISKS_MAX: usize = 10;
-/// So much of a path, characters.
+/// Maximum number of characters shown of a path.
 const PATH_MAX: usize = 60;
 
 pub(super) fn print(rates: &Rates) {
@@ -45,7 +45,7 @@ pub(super) fn print(rates: &Rates) {
     );
 }
 
-/// The disks that are slow, in a sentence.
+/// Returns a one-line summary of the slow disks.
 fn slow_disks(disks: &[DiskRate]) -> String {
     let slow: Vec<_> = disks.iter().filter(|disk| disk.is_slow).collect();
     match slow.as_slice() {
@@ -89,7 +89,7 @@ fn request(slow: &SlowRequest) -> Vec<String> {
     ]
 }
 
-/// A text without anything that a terminal obeys, cut off where it is long.
+/// Replaces control characters, and truncates to `PATH_MAX` characters.
 fn printable(text: &str) -> String {
     let mut shown: String =
         text.chars().take(PATH_MAX).map(|next| if next.is_control() { '\u{fffd}' } else { next }).collect();

@@ -92,7 +92,7 @@ fn all_outputs_report_an_unmounted_disk_and_keep_reporting_it_after_the_rebuild(
     assert!(degraded["stripes_below_full_width"].as_u64() > Some(0), "{degraded:#}");
     assert_eq!(degraded["groups_at_full_width"], 0);
 
-    // What the node would do after ten minutes.
+    // Poison the target now, as the node would after ten minutes.
     block_on(async {
         let metadata = connect(&cluster_section_of(&up.dir).expect("its plan")).await.expect("metadata");
         let lost = metadata.cluster(ClusterCommand::PoisonTarget { target: TargetId(21) }).await;

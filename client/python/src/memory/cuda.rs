@@ -1,8 +1,6 @@
-//! Arrays on CUDA devices, as PyTorch, CuPy, JAX and Numba have them: by DLPack, where an object has that, since it says when the array is ready;
-//! else by `__cuda_array_interface__`.
+//! Arrays on CUDA devices (PyTorch, CuPy, JAX, Numba). DLPack is preferred, since it specifies when the array is ready; the fallback is `__cuda_array_interface__`.
 //!
-//! Of DLPack the structures are those of its `dlpack.h` 1.0. A capsule that nobody consumes lets go of the array when it is dropped itself, so it is
-//! held and read, and not consumed.
+//! The DLPack structures are those of `dlpack.h` 1.0. An unconsumed capsule releases its array when it is dropped, so capsules are held and read, but never consumed.
 
 use super::Owner;
 use pyo3::exceptions::{PyBufferError, PyTypeError};
@@ -18,7 +16,7 @@ const CUDA: [i32; 2] = [2, 13];
 const READ_ONLY: u64 = 1;
 const PLAIN: &CStr = c"dltensor";
 const VERSIONED: &CStr = c"dltensor_versioned";
-/// The stream by which arrays are waited for that name none.
+/// The stream to wait on for arrays that name none.
 const DEFAULT_STREAM: u64 = 1;
 
 /// `DLTensor`
@@ -47,7 +45,7 @@ struct VersionedTensor {
     tensor: Tensor,
 }
 
-/// The memory of an array on a device, and the array.
+/// A CUDA array's memory, with the Python object that keeps it alive.
 pub struct CudaArray {
     address: u64,
     bytes: usize,
@@ -56,7 +54,7 @@ pub struct CudaArray {
     _owner: Owner,
 }
 
-// SAFETY: the array keeps its memory while it lives, and `_owner` is it, or a capsule that holds it. It names its own stream.
+// SAFETY: the memory is valid while the array lives, and `_owner` is the array or a capsule that holds it. The array specifies its own stream.
 unsafe impl CudaMemory for CudaArray {
     fn address(&self) -> u64 {
         self.address
@@ -76,7 +74,7 @@ unsafe impl CudaMemory for CudaArray {
 }
 
 impl CudaArray {
-    /// That of an array on a device in one piece, or of a capsule of DLPack; `None` of anything else.
+    /// Accepts a contiguous CUDA array or a DLPack capsule; returns `None` for other objects.
     pub fn from_object(object: &Bound<'_, PyAny>) -> PyResult<Option<Self>> {
         if let Some(tensor) = Self::from_capsule(object)? {
             return Ok(Some(tensor));
@@ -100,17 +98,17 @@ impl CudaArray {
         }
     }
 
-    /// What a capsule of DLPack describes.
+    /// Reads a DLPack capsule; returns `None` if `object` is not one.
     fn from_capsule(object: &Bound<'_, PyAny>) -> PyResult<Option<Self>> {
         let pointer = |name: &CStr| {
-            // SAFETY: a live object, which is asked whether it is a capsule of that name before it is asked what it holds.
+            // SAFETY: a live object, checked to be a capsule of that name before its pointer is read.
             unsafe {
                 let is_capsule = ffi::PyCapsule_IsValid(object.as_ptr(), name.as_ptr()) != 0;
                 is_capsule.then(|| ffi::PyCapsule_GetPointer(object.as_ptr(), name.as_ptr()))
             }
         };
         let (tensor, is_writable) = if let Some(contents) = pointer(PLAIN) {
-            // SAFETY: what a capsule of that name holds begins with this structure, and lives as long as the capsule.
+            // SAFETY: the contents of a capsule of that name start with this structure, and live as long as the capsule.
             (unsafe { &*contents.cast::<Tensor>() }, true)
         } else if let Some(contents) = pointer(VERSIONED) {
             // SAFETY: as above.
@@ -130,7 +128,7 @@ impl CudaArray {
         }
         let dimensions = usize::try_from(tensor.dimensions).unwrap_or(0);
         let lengths = |from: *const i64| {
-            // SAFETY: there is one for each dimension.
+            // SAFETY: the array has one element per dimension.
             (0..dimensions).map(|index| unsafe { *from.add(index) }).collect::<Vec<i64>>()
         };
         let shape = lengths(tensor.shape);
@@ -177,13 +175,13 @@ impl CudaArray {
     }
 }
 
-/// A capsule of an array, which is ready when the default stream has come so far.
+/// Exports an array as a capsule whose data is ready for work queued on the default stream.
 fn export_dlpack<'py>(object: &Bound<'py, PyAny>) -> PyResult<Bound<'py, PyAny>> {
     let py = object.py();
     let kwargs = [("stream", DEFAULT_STREAM)].into_py_dict(py)?;
     kwargs.set_item("max_version", (1, 0))?;
     match object.call_method("__dlpack__", (), Some(&kwargs)) {
-        // It is older than this argument.
+        // The producer predates `max_version`.
         Err(error) if error.is_instance_of::<PyTypeError>(py) => {
             kwargs.del_item("max_version")?;
             object.call_method("__dlpack__", (), Some(&kwargs))
@@ -192,7 +190,7 @@ fn export_dlpack<'py>(object: &Bound<'py, PyAny>) -> PyResult<Bound<'py, PyAny>>
     }
 }
 
-/// How many elements an array has, which must lie in one piece, in C or Fortran order. `unit` is what strides count an element as.
+/// Returns the number of elements; fails unless the array is contiguous in C or Fortran order. `unit` is the stride of one element.
 fn element_count(shape: &[i64], strides: Option<&[i64]>, unit: i64) -> PyResult<usize> {
     let count = shape.iter().try_fold(1_i64, |count, length| count.checked_mul(*length));
     let count = count.and_then(|count| usize::try_from(count).ok());
@@ -209,7 +207,7 @@ fn element_count(shape: &[i64], strides: Option<&[i64]>, unit: i64) -> PyResult<
     Ok(count)
 }
 
-/// Whether dimensions follow each other without a gap, the one whose elements are neighbours first.
+/// Returns whether the dimensions, given innermost first, have no gaps between them.
 fn is_dense<'a>(mut dimensions: impl Iterator<Item = (&'a i64, &'a i64)>, unit: i64) -> bool {
     let mut expected = unit;
     dimensions.all(|(length, stride)| {

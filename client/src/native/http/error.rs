@@ -1,4 +1,4 @@
-//! What an error over HTTP says of the request's outcome, and of trying again.
+//! Classifies HTTP errors: whether the request may have taken effect, and whether to retry.
 
 use crate::ClientError;
 use crate::native::error::{Error, Failure};
@@ -6,7 +6,6 @@ use crate::xml::text_of;
 use http::StatusCode;
 use tenfour_types::native::{Refusal, Retry};
 
-/// What an HTTP error says.
 pub(super) fn to_failure(error: ClientError, is_mutation: bool) -> Failure {
     match error {
         ClientError::Status { status: StatusCode::NOT_MODIFIED, .. } => {
@@ -18,7 +17,7 @@ pub(super) fn to_failure(error: ClientError, is_mutation: bool) -> Failure {
             let message = text_of(&text, "Message").unwrap_or_else(|| status.to_string());
             let mut rejected =
                 rejection(reported_code.unwrap_or_else(|| code_for_status(status).to_owned()), message);
-            // A gateway that says so did nothing. Something between may have lost it in the middle of the request.
+            // A 503 from a gateway means that nothing happened. A 503 from a proxy may mean that it lost the gateway mid-request.
             if status == StatusCode::SERVICE_UNAVAILABLE && !is_s3_error {
                 rejected.retry = Retry::OutcomeUnknown;
             }
@@ -39,7 +38,7 @@ pub(super) fn rejection(code: String, message: String) -> Refusal {
     Refusal { code, message, retry }
 }
 
-/// The code of an answer that says none: to a HEAD, or of something between the gateway and here.
+/// Infers the error code for a response without one: from a HEAD request, or from a proxy.
 fn code_for_status(status: StatusCode) -> &'static str {
     match status.as_u16() {
         401 | 403 => "AccessDenied",

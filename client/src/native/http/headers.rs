@@ -1,4 +1,4 @@
-//! What S3 over HTTP writes into headers and answers: conditions, ranges, ETags, checksums, dates.
+//! Formats and parses S3's HTTP headers: conditions, ranges, ETags, checksums and dates.
 
 use crate::native::config::GetOptions;
 use crate::native::error::{Failure, unexpected};
@@ -9,7 +9,7 @@ use tenfour_types::native::login::day_number;
 use tenfour_types::native::{Conditions, IfRange, ObjectInfo, Precondition, Range, Refusal, Retry, Tag};
 use tenfour_types::{Checksum, ChecksumKind, ETag, Headers, NameError};
 
-/// Headers, by name.
+/// Name-value pairs.
 pub(super) type HeaderList = Vec<(String, String)>;
 
 pub(super) const KINDS: [ChecksumKind; 5] = [
@@ -19,7 +19,7 @@ pub(super) const KINDS: [ChecksumKind; 5] = [
     ChecksumKind::Sha1,
     ChecksumKind::Sha256,
 ];
-/// Headers of an object that are kept beside it.
+/// Standard headers that are stored with an object.
 const STANDARD_HEADERS: [&str; 6] = [
     "content-type",
     "cache-control",
@@ -29,7 +29,7 @@ const STANDARD_HEADERS: [&str; 6] = [
     "expires",
 ];
 
-/// Headers that say which version an object is, and what belongs to it.
+/// Response headers with an object's version id and that version's attributes.
 const VERSION_HEADERS: [&str; 10] = [
     "x-amz-version-id",
     "x-amz-storage-class",
@@ -42,8 +42,7 @@ const VERSION_HEADERS: [&str; 10] = [
     "x-amz-server-side-encryption-bucket-key-enabled",
     "x-amz-server-side-encryption-customer-algorithm",
 ];
-/// Headers that become a version's tags, lock and storage class, or say how it is to be encrypted. Keys of clients (SSE-C) are not among them: what
-/// this client says over HTTP can be read on the way.
+/// Request headers that set a version's tags, lock, storage class or encryption. SSE-C keys are excluded, since this client's HTTP traffic can be read in transit.
 const ATTRIBUTE_HEADERS: [&str; 9] = [
     "x-amz-tagging",
     "x-amz-storage-class",
@@ -92,11 +91,10 @@ pub(super) fn precondition(condition: &Precondition) -> Option<(String, String)>
     }
 }
 
-/// Asks for the checksums of what is read.
+/// Requests the object's checksums in the response.
 pub(super) const CHECKSUM_MODE: &str = "x-amz-checksum-mode";
 
-/// Range and conditions, and the wish for checksums. A range that ends before it begins HTTP answers with the whole object; it is refused
-/// here, as a gateway does natively.
+/// Builds the range, condition and checksum-mode headers. HTTP would return the whole object for an empty or inverted range, so it is rejected here, as in the native protocol.
 pub(super) fn conditions(options: &GetOptions) -> Result<HeaderList, Failure> {
     let Conditions { matches, none_matches, modified_since, unmodified_since } = &options.conditions;
     let tag = |tag: &Tag| match tag {
@@ -126,7 +124,7 @@ pub(super) fn conditions(options: &GetOptions) -> Result<HeaderList, Failure> {
     Ok(all.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?))).collect())
 }
 
-/// What this client refuses over HTTP as a gateway refuses it natively.
+/// Builds a client-side error that matches what a gateway returns in the native protocol.
 fn rejected(code: &str, message: impl Into<String>) -> Failure {
     Refusal { code: code.to_owned(), message: message.into(), retry: Retry::Never }.into()
 }
@@ -139,12 +137,12 @@ pub(super) fn invalid_name(error: NameError) -> Failure {
     rejected(code, error.to_string())
 }
 
-/// Whether an object keeps a header of this lower-case name beside its bytes.
+/// Returns whether a header with this lower-case name is stored with the object.
 fn is_stored_header(name: &str) -> bool {
     name.starts_with("x-amz-meta-") || STANDARD_HEADERS.contains(&name)
 }
 
-/// Headers that an object is to keep, and that HTTP can say.
+/// Validates that the headers can be stored with an object and sent over HTTP.
 pub(super) fn stored_headers(headers: &Headers) -> Result<HeaderList, Failure> {
     let is_name = |name: &str| HeaderName::from_lowercase(name.as_bytes()).is_ok();
     for (name, value) in &headers.0 {
@@ -164,7 +162,7 @@ pub(super) fn stored_headers(headers: &Headers) -> Result<HeaderList, Failure> {
     Ok(headers.0.clone())
 }
 
-/// What a GET or HEAD says of its object, and the range that it brings.
+/// Parses the object's metadata and the returned range from a GET or HEAD response.
 pub(super) fn parse_object_info(headers: &HeaderMap) -> Result<(ObjectInfo, (u64, u64)), Failure> {
     let value = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
     let length: u64 = value("content-length").and_then(|text| text.parse().ok()).ok_or_else(unexpected)?;
@@ -188,7 +186,7 @@ pub(super) fn parse_object_info(headers: &HeaderMap) -> Result<(ObjectInfo, (u64
     Ok((object, range))
 }
 
-/// The text of metadata beyond ASCII, which S3 answers as one word (RFC 2047): `=?UTF-8?B?w6Q=?=`.
+/// Decodes non-ASCII metadata, which S3 returns as one RFC 2047 encoded word: `=?UTF-8?B?w6Q=?=`.
 fn decode_rfc2047(value: &[u8]) -> Option<String> {
     let encoded = value.strip_prefix(b"=?UTF-8?B?")?.strip_suffix(b"?=")?;
     String::from_utf8(STANDARD.decode(encoded).ok()?).ok()
@@ -206,7 +204,7 @@ pub(super) fn etag(headers: &HeaderMap) -> Option<ETag> {
     parse_etag(headers.get("etag")?.to_str().ok()?)
 }
 
-/// An ETag, with or without the quotes around it.
+/// Parses an ETag, with or without quotes.
 pub fn parse_etag(text: &str) -> Option<ETag> {
     let text = text.trim_matches('"');
     let (digits, parts) = match text.split_once('-') {
@@ -238,7 +236,7 @@ const DAYS: [&str; 7] = ["Thu", "Fri", "Sat", "Sun", "Mon", "Tue", "Wed"];
 const MONTHS: [&str; 12] =
     ["Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec"];
 
-/// Seconds since 1970 as HTTP writes them.
+/// Formats Unix seconds as an HTTP date.
 fn http_date(seconds: i64) -> String {
     let (day, second) = (seconds.div_euclid(86_400), seconds.rem_euclid(86_400));
     let date = tenfour_types::native::login::format_date(day);
@@ -250,7 +248,7 @@ fn http_date(seconds: i64) -> String {
     format!("{weekday}, {} {month} {} {hour:02}:{minute:02}:{second:02} GMT", field(6..8), field(0..4))
 }
 
-/// `Sun, 06 Nov 1994 08:49:37 GMT` in milliseconds since 1970.
+/// Parses a date such as `Sun, 06 Nov 1994 08:49:37 GMT` into Unix milliseconds.
 fn http_date_ms(text: &str) -> Option<u64> {
     let mut words = text.split_whitespace().skip(1);
     let (day, month, year) = (words.next()?, words.next()?, words.next()?);
@@ -258,7 +256,7 @@ fn http_date_ms(text: &str) -> Option<u64> {
     clock_ms(&format!("{year}{month:02}{day}"), words.next()?)
 }
 
-/// `2026-11-28T03:04:05.678Z` in milliseconds since 1970.
+/// Parses a date such as `2026-11-28T03:04:05.678Z` into Unix milliseconds.
 pub(super) fn iso_ms(text: &str) -> Option<u64> {
     let (date, time) = text.split_once('T')?;
     clock_ms(&date.replace('-', ""), time.trim_end_matches('Z'))

@@ -1,4 +1,4 @@
-//! Answers that no gateway gives: late, cut off, and from something that stands between.
+//! Tests with responses that a real gateway does not send: late, truncated, or from a proxy.
 
 use super::super::{Client, ClientConfig, Endpoint, Error, GetOptions, Precondition, PutOptions};
 use std::sync::Arc;
@@ -10,15 +10,15 @@ use tokio::time::timeout;
 const RESPONSE_DEADLINE: Duration = Duration::from_millis(300);
 const STORED: &str = "HTTP/1.1 200 OK\r\netag: \"00000000000000000000000000000000\"\r\ncontent-length: 0\r\nconnection: close\r\n\r\n";
 const FAILED: &str = "HTTP/1.1 502 Bad Gateway\r\ncontent-length: 0\r\nconnection: close\r\n\r\n";
-/// What a proxy says that lost the server behind it, in the middle of a request too.
+/// A proxy's response when it lost its upstream, possibly mid-request.
 const UPSTREAM_LOST: &str = "HTTP/1.1 503 Service Unavailable\r\ncontent-type: text/plain\r\ncontent-length: 19\r\nconnection: close\r\n\r\nupstream disconnect";
 
-/// Answers the request of every connection with the same, after a while; and then says nothing more.
+/// Starts a mock server that sends `response` after `delay` on each connection and then stays silent. Returns a client for it.
 async fn server(response: &'static str, delay: Duration) -> Client {
     server_with(move |_| response, delay).await
 }
 
-/// The same, with an answer that depends on the request.
+/// Like `server`, with a response that depends on the request.
 async fn server_with(
     respond: impl Fn(&str) -> &'static str + Clone + Send + 'static,
     delay: Duration,
@@ -87,7 +87,7 @@ async fn silent_gateway_does_not_block_http_fallback() {
 
 #[tokio::test]
 async fn failed_connect_means_not_applied() {
-    // A port that was somebody's a moment ago.
+    // A port that was just closed.
     let at = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
     let unreachable_client = client(&format!("http://{at}")).await;
     for result in [put(&unreachable_client, 100).await, head(&unreachable_client).await] {

@@ -1,4 +1,4 @@
-//! The little that the SDK reads out of S3's XML, and writes into it.
+//! Minimal parsing and generation of S3's XML.
 
 use super::headers::{iso_ms, parse_etag};
 use crate::native::results::Bucket;
@@ -6,12 +6,12 @@ use crate::xml::{elements, root, text_of, url_decode};
 use tenfour_types::ETag;
 use tenfour_types::native::{NamedPart, VersionEntry};
 
-/// The text of an element whose characters were URL-encoded.
+/// Returns an element's text, URL-decoded.
 fn decoded(xml: &str, name: &str) -> Option<String> {
     url_decode(&text_of(xml, name)?)
 }
 
-/// The answer to ListBuckets.
+/// Parses a ListBuckets response.
 pub(super) fn buckets(xml: &str) -> Option<Vec<Bucket>> {
     root(xml, "ListAllMyBucketsResult").ok()?;
     let bucket = |entry| {
@@ -21,8 +21,7 @@ pub(super) fn buckets(xml: &str) -> Option<Vec<Bucket>> {
     elements(xml, "Bucket").map(bucket).collect()
 }
 
-/// The answer to ListObjectVersions: versions, markers and common prefixes, in the order of keys and the latest of a key first, and where to go on.
-/// S3 does not say in which order versions and markers of a key are but for that: they come by their dates.
+/// Parses a ListObjectVersions response into entries and a continuation token. Entries are sorted by key, latest version first. S3 does not otherwise order a key's versions relative to its delete markers, so they are sorted by date.
 pub(super) fn versions(xml: &str) -> Option<(Vec<VersionEntry>, Option<String>)> {
     let mut entries = Vec::new();
     for (name, is_marker) in [("Version", false), ("DeleteMarker", true)] {

@@ -1,6 +1,6 @@
-//! One request of a link, as its caller has it: sent, followed by chunks, answered.
+//! The caller's side of one request on a link: sending it, sending its chunks, and receiving its response.
 //!
-//! Invariant: a request that was not sent leaves nothing behind: neither in the link's table nor of what was granted for it.
+//! Invariant: a request that was never sent leaves neither an entry in the link's table nor any grants behind.
 
 use super::{Event, Link, Reply, RequestGrants, SlotGuard};
 use crate::native::error::{Error, Failure};
@@ -12,7 +12,7 @@ use tenfour_types::native::{Request, ToGateway};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-/// One request of a link, on the side of the caller. Dropping it gives up the answer, not the request.
+/// The caller's handle to a request. Dropping it abandons the response, but does not cancel the request.
 pub(in crate::native) struct Call {
     pub(super) link: Arc<Link>,
     pub(in crate::native) id: u32,
@@ -21,7 +21,7 @@ pub(in crate::native) struct Call {
 }
 
 impl Call {
-    /// The message that makes the request.
+    /// Builds the request's message, with the customer key if it applies.
     pub(in crate::native) fn message(&self, request: Request) -> ToGateway {
         match self.link.customer_key.as_ref().filter(|_| request.takes_customer_key()) {
             Some(key) => ToGateway::RequestWithKey { id: self.id, request, key: key.clone() },
@@ -51,12 +51,12 @@ impl Call {
         Ok(())
     }
 
-    /// What was granted for a request that was not sent: nobody will use it.
+    /// Takes back the grants of a request that was not sent.
     pub(in crate::native) async fn reclaim_grants(mut self) -> RequestGrants {
         let pending = self.link.core.state().pending.remove(&self.id);
         match pending {
             Some(pending) => pending.grants,
-            // The receiving side hands over what it found in the table.
+            // The receive task already removed the entry, and returns the grants in an event.
             None => loop {
                 match self.events.recv().await {
                     Some(Event::Reply(reply)) => break reply.grants,
@@ -68,12 +68,12 @@ impl Call {
         }
     }
 
-    /// Sends what follows the request.
+    /// Sends a follow-up message for the request.
     pub(in crate::native) async fn send_followup(&self, message: &ToGateway) -> Result<(), OperationError> {
         self.link.send(message).await
     }
 
-    /// Writes a chunk and says so.
+    /// Writes a chunk, and notifies the gateway.
     pub(in crate::native) async fn write(
         &self,
         source: Frozen,
@@ -83,7 +83,7 @@ impl Call {
         self.link.write_then_send(source, to, &ToGateway::Written { id: self.id, chunk }).await
     }
 
-    /// What the gateway says next. An answer that does not come in time ends the connection: nothing else is known to work.
+    /// Waits for the request's next event. A timeout closes the connection, since nothing else reliably stops the gateway from using the grants.
     pub(in crate::native) async fn next_event(&mut self, deadline: Duration) -> Event {
         match timeout(deadline.scaled(), self.events.recv()).await {
             Ok(Some(event)) => event,
@@ -95,13 +95,13 @@ impl Call {
         }
     }
 
-    /// The next thing said, which must be the answer.
+    /// Waits for the final response. Returns the grants if the connection dies first.
     pub(in crate::native) async fn reply(&mut self, deadline: Duration) -> Result<Reply, RequestGrants> {
         loop {
             match self.next_event(deadline).await {
                 Event::Reply(reply) => return Ok(*reply),
                 Event::Broken(grants) => return Err(grants),
-                // Not what was asked for; the answer will come all the same.
+                // Unexpected for this request; keep waiting for the response.
                 Event::WriteHere(..) | Event::Entries(_) | Event::Versions(_) => {}
             }
         }
@@ -124,7 +124,7 @@ impl Drop for Call {
     fn drop(&mut self) {
         if !self.sent {
             let removed = self.link.core.state().pending.remove(&self.id);
-            // A device takes its time to let go: not under the lock.
+            // Deregistration is slow, so drop the grants outside the lock.
             drop(removed);
         }
     }

@@ -1,5 +1,4 @@
-//! What a login says of encryption, so that nobody between client and gateway reads along or keeps them from it: everybody has the key by which
-//! the connection was made.
+//! Binds the connection's encryption to the login, so that an intermediary can neither eavesdrop nor downgrade it. This is needed because the handshake key is public.
 
 use crate::native::config::ClientConfig;
 use crate::native::error::Error;
@@ -8,12 +7,12 @@ use tenfour_types::WireEncryption;
 use tenfour_types::native::login::TransportBinding;
 use tenfour_types::native::{CustomerKey, Greeting};
 
-/// That of a client which may encrypt.
+/// Builds the client's greeting, which says whether it allows encryption.
 pub(super) fn greeting(nonce: [u8; 32], config: &ClientConfig) -> Greeting {
     Greeting::new(nonce).with_encryption(config.encryption != WireEncryption::Never)
 }
 
-/// What the proofs of the login cover of the connection.
+/// Returns the connection properties that the login proofs cover.
 pub(super) fn transport_binding(
     connection: &Connection,
     peer_greeting: &Greeting,
@@ -23,7 +22,7 @@ pub(super) fn transport_binding(
     transport.ok_or(Error::Untrusted("encryption was disabled by an intermediary (downgrade detected)"))
 }
 
-/// The key that goes with requests, if the client has one: never where others could read it.
+/// Returns the customer key to send with requests, if any. Fails if there is one and the connection is not encrypted.
 pub(super) fn customer_key(
     connection: &Connection,
     config: &ClientConfig,

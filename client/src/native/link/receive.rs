@@ -1,4 +1,4 @@
-//! What a gateway sends, handed to the requests that wait for it.
+//! Dispatches a gateway's messages to the pending requests.
 
 use super::{Core, Event, Pending, Reply, open};
 use crate::native::error::Error;
@@ -7,7 +7,7 @@ use tenfour_rdma::Received;
 use tenfour_types::native::{Opener, SHUTTING_DOWN_MESSAGE, ToClient};
 use tokio::time::Instant;
 
-/// Runs until the connection ends; then every request that waits is told.
+/// Runs until the connection ends, then fails all pending requests.
 pub(super) async fn run(core: Arc<Core>, mut opener: Opener) {
     let end = receive(&core, &mut opener).await;
     if let Error::Untrusted(reason) = end {
@@ -17,7 +17,7 @@ pub(super) async fn run(core: Arc<Core>, mut opener: Opener) {
     core.connection.close().await;
     let pending = std::mem::take(&mut core.state().pending);
     for (_, Pending { events, grants: held, .. }) in pending {
-        // Nobody waits: what was granted is dropped with the event.
+        // If the caller is gone, the grants are dropped with the event.
         drop(events.send(Event::Broken(held)));
     }
 }
@@ -52,14 +52,14 @@ async fn receive(core: &Core, opener: &mut Opener) -> Error {
                     return Error::Untrusted("it responded to an unknown request");
                 };
                 drop(state);
-                // Nobody waits: what was granted is dropped with the event.
+                // If the caller is gone, the grants are dropped with the event.
                 drop(events.send(Event::Reply(Box::new(Reply { fabric, result, grants: held }))));
             }
         }
     }
 }
 
-/// Tells a request something; one that nobody waits for is not told.
+/// Delivers an event to a request; drops it if the request is unknown or abandoned.
 fn dispatch(core: &Core, id: u32, event: Event) {
     if let Some(pending) = core.state().pending.get(&id) {
         drop(pending.events.send(event));

@@ -1,4 +1,4 @@
-//! Requests that end while they wait to be sent, where that moment can be had exactly: who holds the sealer holds everybody up.
+//! Tests of requests that end while waiting to be sent. Holding the sealer's lock blocks all sends, which makes that moment deterministic.
 
 use super::*;
 use crate::native::{Client, GetOptions, Inner, PutOptions, Route, SharedLink};
@@ -12,7 +12,7 @@ use tokio::net::TcpListener;
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A client on a connection whose other end answers nothing, and granted one slot. Nobody listens any more where it connected to.
+/// A client connected to a passive mock gateway that granted one slot. The listener is closed, so reconnecting fails.
 struct Fixture {
     client: Client,
     link: Arc<Link>,
@@ -55,7 +55,7 @@ impl Fixture {
         Self { client: Client { inner: Arc::new(inner) }, link, gateway, server, _slot: slot }
     }
 
-    /// The same; where the client connects to, somebody listens now.
+    /// Like `new`, but with a listener at the client's endpoint.
     async fn with_listener() -> (TcpListener, Self) {
         let next = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let mut config = ClientConfig::new("user", "secret");
@@ -93,7 +93,7 @@ impl Fixture {
     }
 }
 
-/// Whether no connection waits there: the runtime looks once before so much time is over.
+/// Returns whether no connection is pending. The runtime polls `accept` at least once before the timeout fires.
 async fn has_no_connection(listener: &TcpListener) -> bool {
     timeout(Duration::from_millis(10), listener.accept()).await.is_err()
 }
@@ -121,7 +121,7 @@ async fn unsendable_get_returns_its_buffer() {
     let (buffer, got) =
         fixture.client.get_object(&"b".repeat(1 << 17), "key", into, &GetOptions::default()).await;
     assert!(matches!(got, Err(Error::Buffer(_))), "{got:?}");
-    // A buffer of another client's memory is nobody's to lose either.
+    // A buffer from another client is returned too.
     let foreign_buffer = Fixture::new().await.client.buffer(10).await.unwrap();
     let (foreign_buffer, got) =
         fixture.client.get_object("bucket", "key", foreign_buffer, &GetOptions::default()).await;
@@ -144,7 +144,7 @@ async fn cancelled_small_put_releases_its_slot() {
         assert_eq!(fixture.counts(), (0, 1));
     }
     drop(send_lock);
-    // The next one goes out in it.
+    // The next PUT uses the slot.
     let mut put = Box::pin(fixture.client.put_object("bucket", "key", &body, &options));
     let received = tokio::select! {
         _ = &mut put => panic!("the mock gateway never responds"),
@@ -213,7 +213,7 @@ async fn fails_over_from_unavailable_gateway() {
         let (id, _) = fixture.next_request(&mut Opener::new([1; 32])).await;
         let (code, message) = ("ServiceUnavailable".to_owned(), "The metadata cannot be reached.".to_owned());
         let error = Refusal { code, message, retry: Retry::Later };
-        // It was so for a while.
+        // Pretend that the gateway has been failing for a while.
         let before = tokio::time::Instant::now().checked_sub(TIMEOUT);
         fixture.link.core.state().failing_since = before;
         fixture.reply(&mut Sealer::new([2; 32]), id, Err(error)).await;

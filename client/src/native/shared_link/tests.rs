@@ -1,4 +1,4 @@
-//! Gateways that hang up on everybody, counted: how often is one asked, and for whom.
+//! Tests of connect attempts, against mock gateways that count connections and close them immediately.
 
 use super::*;
 use crate::native::{GetOptions, ListOptions, WireEncryption};
@@ -9,7 +9,7 @@ const ATTEMPTS: u32 = 3;
 /// Longer than any test takes.
 const LONG: Duration = Duration::from_secs(24 * 3600);
 
-/// Where it is, and how many connections were made to it.
+/// Starts a mock gateway, and returns its endpoint and its connection counter.
 async fn disconnecting_gateway() -> (Endpoint, Arc<AtomicU32>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let at = Endpoint::Tcp(listener.local_addr().unwrap());
@@ -32,7 +32,7 @@ fn config(endpoints: Vec<Endpoint>) -> ClientConfig {
     config
 }
 
-/// A client whose gateways are all gone.
+/// Returns a client that has connected before, but whose gateways are now all down.
 async fn client(endpoints: Vec<Endpoint>) -> Client {
     let over_http =
         ClientConfig { fallback_http: Some("http://127.0.0.1:1".to_owned()), ..config(Vec::new()) };
@@ -46,7 +46,7 @@ async fn client(endpoints: Vec<Endpoint>) -> Client {
 #[tokio::test]
 async fn every_call_makes_configured_connect_attempts() {
     let (at, count) = disconnecting_gateway().await;
-    // This machine or build may have no device; that is not the reason to give up.
+    // This machine or build may have no RDMA device, which must not stop the retries.
     let endpoints = vec![at.clone(), "verbs:127.0.0.1:9".parse().unwrap()];
     let error = Client::connect(config(endpoints.clone())).await.err().unwrap();
     assert!(error.to_string().contains(&at.to_string()), "{error}");

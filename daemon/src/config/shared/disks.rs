@@ -1,4 +1,4 @@
-//! `disks`, `capacity` and `disk_ids` of a node, as targets.
+//! Expands a node's `disks`, `capacity` and `disk_ids` options into targets.
 
 use super::ranges::expand;
 use anyhow::{Context, Result, bail};
@@ -8,9 +8,9 @@ use toml::{Table, Value};
 /// The disks of node 7 have the ids 7001 to 7999.
 pub(super) const DISKS_PER_NODE: u32 = 1000;
 
-/// Puts the disks of a node among its targets.
+/// Appends a node's `disks` to its `target` list.
 ///
-/// A disk keeps its id for life, whatever becomes of others: it is that of the number in its folder's name, or one that `disk_ids` says.
+/// A disk's id must not change when other disks are added or removed, so it comes from `disk_ids` or from the number in the directory's name.
 pub(super) fn expand_disks(part: &mut Table, node: u32) -> Result<()> {
     let (disks, capacity, ids) = (part.remove("disks"), part.remove("capacity"), part.remove("disk_ids"));
     let Some(disks) = disks else { return Ok(()) };
@@ -46,7 +46,7 @@ pub(super) fn expand_disks(part: &mut Table, node: u32) -> Result<()> {
     Ok(())
 }
 
-/// The last number in a folder's name, if a disk's id has room for it.
+/// Returns the last number in a path, if it is a valid disk number.
 fn number_of(dir: &str) -> Option<u32> {
     let digits = dir.trim_end_matches(|letter: char| !letter.is_ascii_digit());
     let start = digits.rfind(|letter: char| !letter.is_ascii_digit()).map_or(0, |at| at + 1);

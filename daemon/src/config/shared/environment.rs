@@ -1,12 +1,11 @@
-//! Options from the environment, for containers: `TENFOUR__GATEWAY__POOL=512MiB`.
+//! Configuration overrides from environment variables, for containers: `TENFOUR__GATEWAY__POOL=512MiB`.
 
 use anyhow::{Context, Result, bail};
 use toml::{Table, Value};
 
 const PREFIX: &str = "TENFOUR__";
 
-/// Options of a process that variables name, with what they say: `TENFOUR__ROLE__OPTION`, and `TENFOUR__CLUSTER__OPTION` for all processes.
-/// An option within another has `__` between the two.
+/// Applies `TENFOUR__ROLE__OPTION` variables for this role, and `TENFOUR__CLUSTER__OPTION` variables for any role. `__` also separates nested options.
 pub(super) fn apply(
     table: &mut Table,
     role: &str,
@@ -31,7 +30,7 @@ pub(super) fn apply(
     Ok(())
 }
 
-/// As in a file: a number, a truth value or a list, if it reads like one; else a text, with or without quotation marks.
+/// Parses a TOML value such as a number, boolean or list. Anything else is taken as an unquoted string.
 fn parse_value(text: &str) -> Value {
     let read = format!("value = {text}").parse::<Table>().ok().and_then(|mut table| table.remove("value"));
     read.unwrap_or_else(|| Value::String(text.to_owned()))

@@ -1,6 +1,6 @@
-//! One file for all hosts of a cluster: each process finds its part by the name of its host.
+//! A configuration file shared by all hosts of a cluster. Each process finds its part by host name.
 //!
-//! The part is made as a table of the options that a file for one process has, so both kinds of file know the same ones.
+//! That part is expanded into the options of a per-process file, so both kinds of file accept the same options.
 
 mod disks;
 mod environment;
@@ -17,19 +17,19 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 use toml::{Table, Value};
 
-/// Where a file for all hosts is looked for.
+/// Default path of the shared configuration file.
 pub const SHARED_FILE: &str = "/etc/tenfour/cluster.toml";
 
-/// Where each kind of process listens, if nothing else is said.
+/// Default listen ports of the roles.
 const META_PORT: u16 = 9101;
 const NODE_PORT: u16 = 9201;
 const GATEWAY_PORT: u16 = 9000;
-/// Where a node serves the gateway of its host.
+/// Socket on which a node serves the gateway on the same host.
 const NODE_SOCKET: &str = "/run/tenfour/node.sock";
 
-/// What a process is, and so which part of the file is its own.
+/// The configuration of one role, which selects the part of a shared file to read.
 pub trait ProcessFile: DeserializeOwned {
-    /// As in `tenfour node`.
+    /// The role's subcommand name, as in `tenfour node`.
     const ROLE: &'static str;
 }
 
@@ -43,7 +43,7 @@ impl ProcessFile for GatewayFile {
     const ROLE: &'static str = "gateway";
 }
 
-/// The file, as it is written.
+/// The shared file before expansion and validation.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct SharedFile {
@@ -61,7 +61,7 @@ pub(super) struct SharedFile {
     hosts: Vec<HostSection>,
 }
 
-/// One host, or several whose names have a range in them.
+/// A `[[host]]` section. If `name` contains a range, it describes several hosts.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct HostSection {
@@ -69,7 +69,7 @@ struct HostSection {
     id: u32,
     address: Option<String>,
     rack: Option<String>,
-    /// The id of a host that is gone for good: this one came in its place.
+    /// Id of the permanently lost host that this one replaces.
     replaces: Option<u32>,
     #[serde(default)]
     meta: RoleSetting,
@@ -79,7 +79,7 @@ struct HostSection {
     gateway: RoleSetting,
 }
 
-/// Whether a host runs a process, or with which options of its own.
+/// Either whether a host runs a role, or the role's host-specific options.
 #[derive(Deserialize, Clone)]
 #[serde(untagged)]
 enum RoleSetting {
@@ -103,32 +103,29 @@ impl RoleSetting {
     }
 }
 
-/// One host.
 pub struct Host {
-    /// Its name.
     pub name: String,
-    /// Its number.
     pub id: u32,
     address: String,
     rack: Option<String>,
     replaces: Option<u32>,
-    /// Its processes, with their options.
+    /// Host-specific options of each role that the host runs.
     role_options: BTreeMap<&'static str, Table>,
 }
 
 impl Host {
-    /// What runs there.
+    /// Returns the roles that the host runs.
     pub fn roles(&self) -> impl Iterator<Item = &'static str> {
         self.role_options.keys().copied()
     }
 
-    /// The number of its metadata replica, if it runs one.
+    /// Returns the id of the host's metadata replica, if it runs one.
     pub fn replica(&self) -> Option<u64> {
         let explicit = self.role_options.get("meta")?.get("id").and_then(Value::as_integer);
         Some(explicit.and_then(|id| id.try_into().ok()).unwrap_or_else(|| self.id.into()))
     }
 
-    /// Where others reach a process: at the host's address, whichever it listens at, and at this port.
+    /// Returns the host's address with `port`. Peers connect to it regardless of the listen address.
     pub fn endpoint(&self, port: u16) -> String {
         let host =
             if self.address.contains(':') { format!("[{}]", self.address) } else { self.address.clone() };
@@ -136,23 +133,23 @@ impl Host {
     }
 }
 
-/// A file for all hosts, checked.
+/// A validated shared configuration file.
 pub struct SharedConfig {
     cluster: Table,
     options: BTreeMap<&'static str, Table>,
-    /// All hosts, in the order of the file.
+    /// The current hosts, in file order.
     pub hosts: Vec<Host>,
-    /// Those in whose places others came.
+    /// Hosts that another host has replaced.
     replaced_hosts: Vec<Host>,
 }
 
 impl SharedConfig {
-    /// Whether a file is one for all hosts: it names some.
+    /// Whether `table` is a shared file, that is, whether it has `[[host]]` sections.
     pub fn is_shared(table: &Table) -> bool {
         table.contains_key("host")
     }
 
-    /// Reads it.
+    /// Expands and validates a shared file.
     pub fn read(table: Table) -> Result<Self> {
         let SharedFile { cluster, meta, node, gateway, hosts: sections } = table.try_into()?;
         let mut hosts = Vec::new();
@@ -181,12 +178,12 @@ impl SharedConfig {
         Ok(shared)
     }
 
-    /// The ids of all hosts, also of those that are gone: none is given again.
+    /// Returns all host ids, including those of replaced hosts, since ids are never reused.
     pub fn ids(&self) -> impl Iterator<Item = u32> {
         self.hosts.iter().chain(&self.replaced_hosts).map(|host| host.id)
     }
 
-    /// The numbers of all nodes, with the names of their hosts.
+    /// Returns the id and host name of every node.
     pub fn nodes(&self) -> impl Iterator<Item = (u32, &str)> {
         self.hosts.iter().filter_map(|host| {
             let explicit_id = host.role_options.get("node")?.get("id").and_then(Value::as_integer);
@@ -198,7 +195,7 @@ impl SharedConfig {
         self.hosts.iter().filter(|host| host.role_options.contains_key("meta"))
     }
 
-    /// Where others reach a metadata replica.
+    /// Returns the address at which peers reach the host's metadata replica.
     pub fn replica(&self, host: &Host) -> String {
         let listen = |options: &Table| options.get("listen").and_then(Value::as_str).map(str::to_owned);
         let explicit = host.role_options.get("meta").and_then(listen);
@@ -207,19 +204,19 @@ impl SharedConfig {
         host.endpoint(port.unwrap_or(META_PORT))
     }
 
-    /// The file with the gateways' master keys, where it names one.
+    /// Returns the gateways' `master_key_file`, if one is configured.
     pub fn master_key_file(&self) -> Option<PathBuf> {
         let per_host = self.hosts.iter().filter_map(|host| host.role_options.get("gateway"));
         let mut all = self.options.get("gateway").into_iter().chain(per_host);
         all.find_map(|options| Some(options.get("master_key_file")?.as_str()?.into()))
     }
 
-    /// How the cluster is found.
+    /// Returns the parsed `[cluster]` section.
     pub fn section(&self) -> Result<ClusterSection> {
         Value::Table(self.cluster()).try_into().context("[cluster]")
     }
 
-    /// The section that the files of all processes have.
+    /// Returns the `[cluster]` table, with `metadata` defaulting to the replicas' addresses.
     fn cluster(&self) -> Table {
         let mut cluster = self.cluster.clone();
         let addresses = || self.replicas().map(|host| Value::String(self.replica(host))).collect();
@@ -227,7 +224,7 @@ impl SharedConfig {
         cluster
     }
 
-    /// The host of this name: whole, or without its domain.
+    /// Finds a host by its full name or, if unambiguous, by its name without the domain.
     pub fn host(&self, name: &str) -> Result<&Host> {
         let short = |name: &str| name.split('.').next().unwrap_or_default().to_ascii_lowercase();
         let same = self.hosts.iter().find(|host| host.name.eq_ignore_ascii_case(name));
@@ -241,7 +238,7 @@ impl SharedConfig {
         }
     }
 
-    /// The options of a process of a host, as its own file would have them.
+    /// Returns the options of `role` on `host`, in the form of a per-process file.
     pub fn process_config(&self, host: &Host, role: &'static str) -> Result<Table> {
         let Some(host_options) = host.role_options.get(role) else {
             return Err(RoleNotOnHost { host: host.name.clone(), role }.into());
@@ -265,7 +262,7 @@ impl SharedConfig {
                     let replica = replica.and_then(|replica| i64::try_from(replica).ok());
                     replica.into_iter().for_each(|replica| add("replaces", Value::Integer(replica)));
                 }
-                // Once there is a cluster, this counts no more. A replica with an id of its own took the place of another.
+                // `bootstrap` is ignored once the cluster exists. A replica with an explicit id is a replacement, and never bootstraps.
                 let first = self.replicas().chain(&self.replaced_hosts).map(|host| host.id).min();
                 add("bootstrap", Value::Boolean(first == Some(host.id) && !host_options.contains_key("id")));
             }
@@ -329,7 +326,7 @@ impl HostSection {
     }
 }
 
-/// The host does not run this process: there is nothing wrong, and nothing to start again.
+/// The host is not configured to run this role. This is not a failure, and the process should not be restarted.
 #[derive(Clone, Debug)]
 pub struct RoleNotOnHost {
     host: String,
@@ -345,7 +342,7 @@ impl fmt::Display for RoleNotOnHost {
     }
 }
 
-/// A process was told no file, and none is where one is looked for.
+/// No configuration file was given, and none exists at the default paths.
 #[derive(Clone, Copy, Debug)]
 pub struct NoConfigFile;
 
@@ -357,14 +354,14 @@ impl fmt::Display for NoConfigFile {
     }
 }
 
-/// The file of a process that is told none: its own, if there is one, else that for all hosts.
+/// Returns the default configuration file of a role: its own file if that exists, otherwise the shared one.
 pub fn default_config_path(role: &str) -> Result<PathBuf, NoConfigFile> {
     let shared = Path::new(SHARED_FILE);
     let role_file = shared.with_file_name(format!("{role}.toml"));
     [role_file, shared.to_owned()].into_iter().find(|file| file.exists()).ok_or(NoConfigFile)
 }
 
-/// The configuration of a process: from its own file, or from one for all hosts, and from the environment.
+/// Reads a process's configuration from a per-process or shared file, and applies environment overrides.
 pub fn read_process_config<T: ProcessFile>(path: &Path, host: Option<&str>) -> Result<T> {
     let table = read_table(path)?;
     let shown = path.display();
@@ -380,7 +377,7 @@ pub fn read_process_config<T: ProcessFile>(path: &Path, host: Option<&str>) -> R
     part.try_into().with_context(|| format!("{shown} is not a valid configuration for `tenfour {}`", T::ROLE))
 }
 
-/// How the cluster is found, from any of its files.
+/// Reads the `[cluster]` section from any kind of configuration file.
 pub fn read_cluster_section(path: &Path) -> Result<ClusterSection> {
     let mut table = read_table(path)?;
     let shown = path.display();
@@ -394,12 +391,12 @@ pub fn read_cluster_section(path: &Path) -> Result<ClusterSection> {
     section.try_into().with_context(context)
 }
 
-/// What `hostname` says.
+/// Returns this machine's host name.
 pub fn hostname() -> String {
     rustix::system::uname().nodename().to_string_lossy().into_owned()
 }
 
-/// Any file of these.
+/// Reads a configuration file as an untyped TOML table.
 pub fn read_table(path: &Path) -> Result<Table> {
     let text = std::fs::read_to_string(path).with_context(|| format!("failed to read {}", path.display()))?;
     strip_bom(&text).parse().with_context(|| format!("{} is not a valid configuration", path.display()))

@@ -1,11 +1,11 @@
-//! Names with a range in them: `storage-{1...14}`, `/mnt/disk-{01...12}/tenfour`.
+//! Expansion of numeric ranges in names: `storage-{1...14}`, `/mnt/disk-{01...12}/tenfour`.
 
 use anyhow::{Context, Result, bail};
 
-/// More names than a range stands for are a slip.
+/// Maximum size of an expansion; more is probably a typo.
 const NAMES_MAX: usize = 10_000;
 
-/// All that a text stands for, in order: itself, if there is no range in it. Numbers that begin with 0 keep their length.
+/// Expands all ranges in `text`, in order. Text without a range yields itself. A range that starts with 0 is zero-padded.
 pub fn expand(text: &str) -> Result<Vec<String>> {
     let Some((before, rest)) = text.split_once('{') else { return Ok(vec![text.to_owned()]) };
     let (range, after) =

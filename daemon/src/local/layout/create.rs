@@ -1,4 +1,4 @@
-//! A new cluster: its plan, its key and the root user's.
+//! Creates a new cluster's plan, cluster key and root credentials.
 
 use super::plan::NODES_MAX;
 use super::{ClusterOptions, METADATA_REPLICAS};
@@ -12,7 +12,7 @@ use rand::RngExt;
 use std::fs;
 use std::path::Path;
 
-/// Creates a cluster: the plan is written last, so that what a crash leaves behind is created again.
+/// Creates a cluster. The plan is written last, so that the next start redoes a creation interrupted by a crash.
 pub(super) fn create_cluster(root: &Path, options: &ClusterOptions) -> Result<Plan> {
     let unknown: Vec<String> = fs::read_dir(root)
         .with_path(root)?

@@ -1,17 +1,17 @@
-//! The folder of a whole cluster on one machine: what `tenfour up` creates once and finds again.
+//! The directory of a single-machine cluster, which `tenfour up` creates once and then reuses.
 //!
 //! ```text
 //! tenfour-data/
 //!   cluster.toml      the plan: addresses, number of nodes, region
-//!   cluster.key       the key that every internal connection proves      (0600)
+//!   cluster.key       authenticates internal connections                 (0600)
 //!   credentials       the root user's access and secret key              (0600)
-//!   master.key        what seals the keys that objects are encrypted by  (0600)
+//!   master.key        wraps the objects' encryption keys                 (0600)
 //!   lock              held while a cluster runs here
 //!   meta-1 .. meta-3  configuration and data of each metadata replica
-//!   node-01 .. 14     configuration and target folder of each node
+//!   node-01 .. 14     configuration and target directory of each node
 //!   gateway-1 ..      configuration of each gateway
 //!   run               sockets of the fabric
-//!   logs              one file a process
+//!   logs              one file per process
 //! ```
 
 mod create;
@@ -45,67 +45,65 @@ use tenfour_report::units::{ByteSize, Period};
 use tenfour_s3::TlsFiles;
 use tenfour_types::HostPort;
 
-/// Replicas of the metadata service: one may be lost.
+/// Number of metadata replicas. Three tolerate the loss of one.
 const METADATA_REPLICAS: usize = 3;
-/// Longest path that a Unix socket can have, bytes.
+/// Maximum length of a Unix socket path, in bytes.
 const SOCKET_PATH_BYTES_MAX: usize = 100;
 
-/// What `tenfour up` is asked for.
+/// Options of a single-machine cluster.
 #[derive(Clone, Debug)]
 pub struct ClusterOptions {
-    /// Where S3 is served (the first gateway; the others on the ports after it).
+    /// S3 address of the first gateway. The others use the following ports.
     pub s3: SocketAddr,
-    /// Where the console is served, by the first gateway.
+    /// Console address, served by the first gateway.
     pub console: ConsoleListen,
-    /// Where S3 is served over RDMA, if it is (the first gateway; the others on the ports after it).
+    /// RDMA address of the first gateway, if enabled. The others use the following ports.
     pub rdma: Option<SocketAddr>,
-    /// The files for TLS, if S3 is served over it.
+    /// Certificate and key for serving S3 over TLS.
     pub tls: Option<TlsFiles>,
-    /// Number of nodes, when a cluster is created (14 when `None`).
+    /// Number of nodes in a new cluster; 14 if `None`.
     pub nodes: Option<u32>,
     /// Number of gateways.
     pub gateways: u16,
-    /// The region, when a cluster is created.
+    /// Region of a new cluster.
     pub region: Option<String>,
-    /// The domain below which a host's name is a bucket's.
+    /// Base domain for virtual-hosted-style requests.
     pub domain: Option<String>,
-    /// What carries shards, where the nodes listen, and how patient the processes are.
+    /// Shard transport, node addresses and timeout scale.
     pub fabric: FabricArguments,
-    /// What ETags are: `md5` or `fast`.
+    /// ETag algorithm: `md5` or `fast`.
     pub etag: String,
-    /// Who encodes in the gateways: `auto`, `cpu`, `gpu`, or the name of an encoder.
+    /// The gateways' erasure encoder: `auto`, `cpu`, `gpu`, or the name of a CPU encoder.
     pub codec: String,
-    /// Memory of a gateway for bytes of hot objects.
+    /// Size of each gateway's object cache.
     pub cache: ByteSize,
-    /// The root user's keys, when a cluster is created.
+    /// Root credentials of a new cluster.
     pub credentials: Option<Credentials>,
     /// Size of a segment file.
     pub segment: ByteSize,
-    /// How old the newest backup of the metadata may get; 0: none is taken.
+    /// Interval between metadata backups; 0 disables them.
     pub metadata_backup_every: Period,
-    /// How long a day of lifecycle rules is.
+    /// Length of a day in lifecycle rules.
     pub lifecycle_day: Period,
-    /// Whether everything is encrypted.
+    /// Whether objects are encrypted by default.
     pub encrypt: bool,
-    /// Whether clients' keys are taken over plain HTTP.
+    /// Whether SSE-C keys are accepted over plain HTTP.
     pub sse_c_without_tls: bool,
     /// Where SigV2 is accepted: `off`, `presigned` or `on`.
     pub sigv2: String,
-    /// Where events of buckets can be sent.
+    /// Targets for bucket notifications.
     pub events: Vec<EventsSection>,
-    /// Services that have keys for SSE-KMS.
+    /// Key services for SSE-KMS.
     pub kms: Vec<KmsSection>,
-    /// The file that requests are logged to.
+    /// Path of the audit log.
     pub audit_log: Option<PathBuf>,
-    /// The master keys, if they are not to lie in the cluster's folder.
+    /// Master key file to use instead of the one in the cluster's directory.
     pub master_key_file: Option<PathBuf>,
 }
 
-/// A cluster's folder, locked for this process.
+/// A cluster's directory, locked by this process.
 pub struct Layout {
-    /// The folder.
     pub root: PathBuf,
-    /// What stays.
     pub plan: Plan,
     /// The root user's keys.
     pub credentials: Credentials,
@@ -116,7 +114,7 @@ pub struct Layout {
 }
 
 impl Layout {
-    /// Finds the cluster in `root`, or creates one there; writes the configuration of every process.
+    /// Opens or creates the cluster in `root`, and writes the configuration of every process.
     pub fn open_or_create(root: &Path, options: ClusterOptions) -> Result<Self> {
         if options.s3.port() == 0
             || options.s3.port().checked_add(options.gateways.saturating_sub(1)).is_none()
@@ -150,7 +148,7 @@ impl Layout {
         Ok(layout)
     }
 
-    /// Where the console is, if there is one.
+    /// Returns the console's address, if it is enabled.
     pub fn console(&self) -> Option<SocketAddr> {
         self.console.as_ref().map(|(address, _)| *address)
     }
@@ -174,16 +172,16 @@ impl Layout {
             .map(|offset| SocketAddr::new(first.ip(), first.port().saturating_add(offset)))
             .collect()
     }
-    /// The same as clients name them.
+    /// Returns the S3 addresses as URLs.
     pub fn s3_endpoints(&self) -> Vec<String> {
         let scheme = if self.options.tls.is_some() { "https" } else { "http" };
         self.s3_addresses().iter().map(|address| format!("{scheme}://{address}")).collect()
     }
-    /// Where S3 is served over RDMA, in the order of the gateways; nowhere when that is not wanted.
+    /// Returns the gateways' RDMA endpoints in order, or none if RDMA is disabled.
     pub fn rdma(&self) -> Result<Vec<RdmaEndpoints>> {
         Ok(rdma_endpoints(self.options.rdma, &self.gateways(), &create_socket_dir(&self.root, &self.plan)?))
     }
-    /// All that the cluster listens at for its clients, and for itself at ports that stay.
+    /// Returns the cluster's fixed listen addresses: S3, RDMA and metadata.
     fn reserved_addresses(&self) -> Result<Vec<SocketAddr>> {
         let rdma = self.rdma()?.into_iter().map(|endpoint| endpoint.address);
         Ok(self.s3_addresses().into_iter().chain(rdma).chain(self.plan.metadata.iter().copied()).collect())
@@ -196,7 +194,7 @@ impl Layout {
     pub fn log_file(&self, process: &str) -> PathBuf {
         self.root.join("logs").join(format!("{process}.log"))
     }
-    /// How processes find the cluster.
+    /// Returns the `[cluster]` section common to all processes.
     pub fn cluster_section(&self) -> ClusterSection {
         cluster_section(&self.root, &self.plan, self.options.fabric.timeout_scale)
     }
@@ -261,7 +259,7 @@ impl Layout {
         }
     }
 
-    /// Where each node's shard service listens: a socket's path, an address, or both.
+    /// Returns the listen endpoints of each node's shard service: a socket path, an address, or both.
     fn node_endpoints(&self, nodes: &[u32], sockets: &Path) -> Result<Vec<Vec<String>>> {
         let fabric = self.options.fabric.fabric;
         let mut endpoints = vec![Vec::new(); nodes.len()];
@@ -271,7 +269,7 @@ impl Layout {
             }
         }
         if fabric != Fabric::Only(Provider::Shm) {
-            // By number, so that one that comes later gets the next.
+            // Assign by node id, so that a node added later continues the rotation.
             let all = round_robin(
                 &self.options.fabric.node_addresses,
                 nodes.iter().max().map_or(0, |last| *last as usize),
@@ -363,7 +361,7 @@ impl Layout {
     }
 }
 
-/// Each gateway has a file of its own: the first one that which was named.
+/// Returns a gateway's audit log path. The first gateway uses `file`; the others prefix it with their names.
 fn audit_log(file: &Path, gateway: &str) -> PathBuf {
     let name = file.file_name().unwrap_or_default().to_string_lossy();
     if gateway == "gateway-1" { file.to_owned() } else { file.with_file_name(format!("{gateway}-{name}")) }
@@ -381,7 +379,7 @@ pub(crate) fn target_dir(root: &Path, number: u32) -> PathBuf {
     node_dir(root, number).join("target")
 }
 
-/// Where the gateways of the cluster in this folder show their counters.
+/// Returns the counter sockets of the gateways of the cluster in `root`.
 pub fn counter_sockets(root: &Path) -> Result<Vec<PathBuf>> {
     let plan = config::read(&root.join("cluster.toml"))?;
     let sockets = socket_dir(&root.canonicalize().with_path(root)?, &plan);
@@ -406,7 +404,7 @@ pub fn lock(root: &Path) -> Result<File> {
     Ok(file)
 }
 
-/// Where the fabric's sockets lie: in the cluster's folder, or under the system's temporary folder when its path is too long.
+/// Returns the directory for the fabric's sockets: in the cluster's directory, or in the system's temporary directory if that path would be too long.
 fn socket_dir(root: &Path, plan: &Plan) -> PathBuf {
     let inside = root.join("run");
     if inside.join("node-00.sock").as_os_str().len() <= SOCKET_PATH_BYTES_MAX {
@@ -416,7 +414,7 @@ fn socket_dir(root: &Path, plan: &Plan) -> PathBuf {
     }
 }
 
-/// The same, created: for who runs the cluster.
+/// Like `socket_dir`, but also creates the directory. Only for the process that runs the cluster.
 fn create_socket_dir(root: &Path, plan: &Plan) -> Result<PathBuf> {
     let dir = socket_dir(root, plan);
     create_private(&dir).context("failed to create the directory for the cluster's sockets")?;

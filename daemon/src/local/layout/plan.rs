@@ -1,7 +1,6 @@
-//! The plan of a cluster on one machine: what stays, and which nodes there are. An operator's command may change the nodes while `tenfour
-//! up` runs: it writes the new plan, and the running process follows the file.
+//! The plan of a single-machine cluster: its fixed settings and its nodes. Operator commands may add or remove nodes while `tenfour up` runs, by rewriting the plan file that it watches.
 //!
-//! Invariant: numbers of nodes only go up. One that was removed is never used again, and its folder is left to the operator.
+//! Invariant: node ids only increase. A removed node's id is never reused, and its directory is left for the operator to delete.
 
 use super::{ClusterOptions, Layout, create_socket_dir, node_name};
 use crate::config::{self, Credentials, MetaFile, Plan};
@@ -13,17 +12,16 @@ use std::fs::{self, File};
 use std::io::ErrorKind;
 use std::path::Path;
 
-/// Node processes that can share one machine.
+/// Maximum number of node processes on one machine.
 pub(super) const NODES_MAX: u32 = 64;
 
 impl Layout {
-    /// The cluster has begun: no replica begins another, not even one that lost its store together with all others.
+    /// Clears `bootstrap`, so that no replica bootstraps a second cluster, even if all replicas lose their stores.
     pub fn mark_bootstrapped(&self) -> Result<()> {
         self.write("meta-1", &MetaFile { bootstrap: false, ..self.meta_file(1) })
     }
 
-    /// No node holds anything, so that the cluster may begin, also after its folders were emptied to begin it afresh: what says that it was founded
-    /// before goes. A replica that has its store notes it again.
+    /// Removes the markers of an earlier bootstrap. Called when no node holds data, so that a cluster whose directories were emptied can start afresh. A replica that still has its store recreates them.
     pub(super) fn remove_bootstrap_markers(&self, replica: &str, dir: &Path) -> Result<()> {
         for marker in bootstrap_markers(&self.config_file(replica), dir) {
             match fs::remove_file(&marker) {
@@ -36,7 +34,7 @@ impl Layout {
         Ok(())
     }
 
-    /// Reads the plan again, and writes the configurations of nodes that came.
+    /// Rereads the plan, and writes the configurations of added nodes.
     pub fn reload_plan(&mut self) -> Result<()> {
         let plan: Plan = config::read(&self.root.join("cluster.toml"))?;
         let known = self.plan.node_numbers();
@@ -50,7 +48,7 @@ impl Layout {
     }
 }
 
-/// Refuses what contradicts the cluster that is there; but its root user's secret key may have been rotated since it was wished for.
+/// Rejects options that contradict the existing cluster. A different root secret key only causes a notice, since it may have been rotated.
 pub(super) fn check_options(plan: &Plan, options: &ClusterOptions, root: &Path) -> Result<()> {
     let shown = root.display();
     if plan.format != 1 {
@@ -83,7 +81,7 @@ pub(super) fn check_options(plan: &Plan, options: &ClusterOptions, root: &Path) 
     Ok(())
 }
 
-/// Adds nodes to the plan of the cluster in this folder; their numbers.
+/// Adds nodes to the plan of the cluster in `root`, and returns their ids.
 pub fn add_nodes(root: &Path, count: u32) -> Result<Vec<u32>> {
     update_plan(root, |plan| {
         let existing = plan.node_numbers().len() as u32;
@@ -98,7 +96,7 @@ pub fn add_nodes(root: &Path, count: u32) -> Result<Vec<u32>> {
     })
 }
 
-/// Takes a node off the plan, so that its process is stopped; whether it was on it.
+/// Removes a node from the plan, which stops its process. Returns whether it was listed.
 pub fn remove_node(root: &Path, number: u32) -> Result<bool> {
     update_plan(root, |plan| {
         let was_listed = plan.node_numbers().contains(&number);
@@ -109,7 +107,7 @@ pub fn remove_node(root: &Path, number: u32) -> Result<bool> {
     })
 }
 
-/// One change at a time, whoever makes it.
+/// Updates the plan under a lock on the directory, which serializes changes across processes.
 fn update_plan<T>(root: &Path, change: impl FnOnce(&mut Plan) -> Result<T>) -> Result<T> {
     let path = root.join("cluster.toml");
     let dir = File::open(root)
@@ -121,7 +119,6 @@ fn update_plan<T>(root: &Path, change: impl FnOnce(&mut Plan) -> Result<T>) -> R
     Ok(outcome)
 }
 
-/// The folder of a node.
 pub fn node_dir(root: &Path, number: u32) -> std::path::PathBuf {
     root.join(node_name(number))
 }
@@ -156,7 +153,7 @@ mod tests {
         assert!(!socket_dir(&root, &plan).exists());
     }
 
-    /// As by `sudo tenfour admin node add`.
+    /// Simulates `sudo tenfour admin node add`.
     #[test]
     fn files_changed_by_root_keep_their_owner() {
         if !rustix::process::geteuid().is_root() {
@@ -166,7 +163,7 @@ mod tests {
         let file = dir.path().join("cluster.toml");
         config::write_private(&file, &plan(0)).unwrap();
         chown(&file, Some(65_534), Some(65_534)).unwrap();
-        // Links that the cluster's user left where files are written lead nowhere.
+        // Symlinks planted by the cluster's user must not be followed.
         let theirs = dir.path().join("the superuser's");
         std::fs::write(&theirs, "secret").unwrap();
         for name in ["cluster.new", "plan.lock"] {

@@ -1,4 +1,4 @@
-//! The checksum that was not chosen: CRC-32C folded into the encoder in the same way, to show what it would cost.
+//! CRC-32C fused into the encoder in the same way as CRC-64/NVME, to measure what that alternative would cost.
 
 use std::arch::x86_64::{__m512i, _mm_crc32_u64, _mm512_setzero_si512};
 
@@ -49,7 +49,7 @@ impl Checksum<V> for Folded {
 
     #[inline(always)]
     unsafe fn start(self) -> __m512i {
-        // All ones, added to the first 4 bytes, as they are one vector earlier.
+        // The initial value (all ones, XORed into the first 4 bytes), shifted back by one vector.
         const SEED: i64 = shifted(0xffff_ffff << 32, 32 - 512).cast_signed();
         // SAFETY: the instruction set exists.
         unsafe { lanes([[SEED, 0], [0; 2], [0; 2], [0; 2]]) }
@@ -85,7 +85,7 @@ mod summed {
     );
 }
 
-/// Exists only where the instructions do.
+/// Can only be constructed if the CPU supports the required instructions.
 #[derive(Debug)]
 pub(crate) struct Castagnoli(());
 
@@ -100,7 +100,7 @@ impl Castagnoli {
         found.then_some(Self(()))
     }
 
-    /// The four parities of a block, and the CRC-32C of all 14 over it.
+    /// Encodes a block, and returns the CRC-32C of all 14 shards over it.
     pub(crate) fn encode_block(
         &self,
         data: &[&[u8]; DATA_SHARDS],
@@ -111,7 +111,7 @@ impl Castagnoli {
         check_block(&block, common_length(data, parity));
         let inputs = data.map(<[u8]>::as_ptr);
         let (outputs, aligned) = places::<V>(parity);
-        // SAFETY: `self` exists, so the instructions do; the block lies in all slices; `&mut` excludes overlap.
+        // SAFETY: `self` proves CPU support; the block is within all slices; `&mut` rules out overlap.
         unsafe {
             if non_temporal && aligned {
                 summed::encode::<true>(&inputs, &outputs, block)
@@ -121,7 +121,7 @@ impl Castagnoli {
         }
     }
 
-    /// Orders what was written around the cache before all that follows.
+    /// Orders earlier non-temporal stores before all later stores.
     pub(crate) fn fence(&self) {
         // SAFETY: every x86-64 processor has SSE.
         unsafe { V::fence() };

@@ -15,22 +15,21 @@ const TABLE_BYTES: usize = 32;
 type InitTables = unsafe extern "C" fn(c_int, c_int, *mut u8, *mut u8);
 type EncodeData = unsafe extern "C" fn(c_int, c_int, c_int, *mut u8, *mut *mut u8, *mut *mut u8);
 
-/// A function of the library that multiplies with a matrix.
+/// A matrix multiplication routine loaded from ISA-L.
 pub(crate) struct IsaL {
     init_tables: InitTables,
     encode_data: EncodeData,
-    /// The functions lie in it.
+    /// Keeps the function pointers valid.
     _library: Library,
 }
 
-/// A matrix, prepared by the library.
+/// A matrix, expanded into ISA-L's lookup tables.
 #[derive(Debug)]
 pub(crate) struct Tables {
     bytes: Vec<u8>,
     rows: usize,
 }
 
-/// Why a file cannot be used as ISA-L.
 #[derive(Debug, thiserror::Error)]
 #[error("failed to load ISA-L from {path}: {reason}")]
 pub(crate) struct IsaLLoadError {
@@ -39,19 +38,19 @@ pub(crate) struct IsaLLoadError {
 }
 
 impl IsaL {
-    /// What the library chooses for this processor.
+    /// Loads the routine that ISA-L selects for this processor.
     pub(crate) fn best(path: &Path) -> Result<Self, IsaLLoadError> {
         Self::load(path, "ec_encode_data", &["ec_init_tables"])
     }
 
-    /// What it would choose if the processor had AVX2 and nothing newer. Newer versions prepare tables for GFNI unless told otherwise.
+    /// Loads the AVX2 routine. It needs the base table format, because newer versions prepare GFNI tables by default.
     pub(crate) fn avx2(path: &Path) -> Result<Self, IsaLLoadError> {
         Self::load(path, "ec_encode_data_avx2", &["ec_init_tables_base", "ec_init_tables"])
     }
 
     fn load(path: &Path, encode_data: &str, init_tables: &[&str]) -> Result<Self, IsaLLoadError> {
         let load_error = |reason: String| IsaLLoadError { path: path.display().to_string(), reason };
-        // SAFETY: the user vouches for the file; loading ISA-L runs nothing of it.
+        // SAFETY: the user vouches for the file, and ISA-L runs no code when it is loaded.
         let library = unsafe { Library::new(path) }.map_err(|error| load_error(error.to_string()))?;
         // SAFETY: the functions have had these types in all versions of `erasure_code.h`.
         let found = unsafe {
@@ -65,11 +64,11 @@ impl IsaL {
         Ok(Self { init_tables, encode_data, _library: library })
     }
 
-    /// Prepares a matrix, a row for each output.
+    /// Expands a matrix with one row per output.
     pub(crate) fn tables(&self, rows: &[[u8; DATA_SHARDS]]) -> Tables {
         let mut matrix = rows.concat();
         let mut tables = Tables { bytes: vec![0; TABLE_BYTES * matrix.len()], rows: rows.len() };
-        // SAFETY: the matrix has a byte, the tables 32 for each of so many rows and columns.
+        // SAFETY: the matrix has one byte, and the tables have 32 bytes, for each coefficient.
         unsafe {
             (self.init_tables)(
                 DATA_SHARDS as c_int,

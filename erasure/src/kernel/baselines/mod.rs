@@ -1,5 +1,4 @@
-//! What the kernels are measured against, and the memory that they are measured on. Only with the cargo feature `bench`: nothing
-//! that stores or reads objects needs it.
+//! Benchmark baselines, and the memory that benchmarks run on. Built only with the `bench` feature; the data path does not use them.
 
 #[cfg(target_arch = "x86_64")]
 mod castagnoli;

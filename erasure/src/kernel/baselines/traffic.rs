@@ -1,4 +1,4 @@
-//! The memory traffic of the code without its arithmetic: ten streams read, one to four written. No encoder can be faster.
+//! The encoder's memory traffic without its arithmetic: reads ten streams, and writes one or four. This is an upper bound on any encoder's speed.
 
 use std::arch::asm;
 use std::arch::x86_64::{__m256i, __m512i};
@@ -10,21 +10,21 @@ use crate::kernel::vector::Vector;
 use crate::kernel::vector::{load_all, store_all};
 use crate::kernel::x86::{avx2, gfni512};
 
-/// The same traffic by registers of one width.
+/// The register width with which the traffic is generated.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Traffic {
-    /// AVX2 exists.
+    /// Requires AVX2.
     Bits256(Detected),
-    /// AVX-512F exists.
+    /// Requires AVX-512F.
     Bits512(Detected),
 }
 
-/// Made by [`Traffic::all`] alone.
+/// Proof of CPU support; only [`Traffic::all`] constructs it.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Detected(());
 
 impl Traffic {
-    /// The widths that this machine has.
+    /// Returns the widths that this CPU supports.
     pub(crate) fn all() -> Vec<Self> {
         let widths = [
             (is_x86_feature_detected!("avx2"), Self::Bits256(Detected(()))),
@@ -33,12 +33,12 @@ impl Traffic {
         widths.into_iter().filter_map(|(exists, width)| exists.then_some(width)).collect()
     }
 
-    /// Reads all of `sources` and writes as much to each of one or four outputs.
+    /// Reads all of `sources`, and fills each of one or four outputs.
     pub(crate) fn run(self, sources: &[&[u8]; DATA_SHARDS], outputs: &mut [&mut [u8]], non_temporal: bool) {
         let bytes = common_length(sources, outputs);
         let inputs = sources.map(<[u8]>::as_ptr);
         let (pointers, aligned) = places::<gfni512::V>(outputs);
-        // SAFETY: the width exists; all slices are `bytes` long; `&mut` excludes overlap.
+        // SAFETY: `self` proves CPU support; all slices are `bytes` long; `&mut` rules out overlap.
         unsafe {
             match (self, outputs.len(), non_temporal && aligned) {
                 (Self::Bits256(_), 1, false) => move_256::<1, false>(&inputs, &pointers, bytes),
@@ -55,7 +55,7 @@ impl Traffic {
     }
 }
 
-/// A vector of which the compiler must not forget that it was loaded.
+/// A vector whose load the compiler can be kept from optimizing away.
 trait KeepAlive: Vector {
     /// # Safety
     /// The instruction set exists.
@@ -81,14 +81,14 @@ impl KeepAlive for gfni512::V {
 #[target_feature(enable = "avx2")]
 #[inline]
 fn keep_256(value: __m256i) {
-    // SAFETY: no instruction at all.
+    // SAFETY: the assembly is only a comment.
     unsafe { asm!("/* {0} */", in(ymm_reg) value, options(nostack, nomem, preserves_flags)) };
 }
 
 #[target_feature(enable = "avx512f")]
 #[inline]
 fn keep_512(value: __m512i) {
-    // SAFETY: no instruction at all.
+    // SAFETY: the assembly is only a comment.
     unsafe { asm!("/* {0} */", in(zmm_reg) value, options(nostack, nomem, preserves_flags)) };
 }
 
@@ -124,7 +124,7 @@ unsafe fn move_all<V: KeepAlive, const WRITES: usize, const STREAM: bool>(
     outputs: &[*mut u8; PARITY_SHARDS],
     bytes: usize,
 ) {
-    // SAFETY: as the caller promises; every offset below is less than `bytes` by a vector or more.
+    // SAFETY: guaranteed by the caller; every offset is at least one vector below `bytes`.
     unsafe {
         let mut offset = 0;
         while offset < bytes {

@@ -9,7 +9,7 @@ use std::arch::x86_64::{
 
 use super::{BLOCK_WORDS, Chain, LANES_MAX, Pair, Words, kernel};
 
-/// Exists only where AVX2 does.
+/// Can only be constructed if the CPU supports AVX2.
 #[derive(Debug)]
 pub(crate) struct Avx2(());
 
@@ -56,7 +56,7 @@ impl Words for W {
 
     #[inline(always)]
     unsafe fn add_g(self, b: Self, c: Self, d: Self) -> Self {
-        // The two halves have no bit in common, so they can be added one after the other: only the second waits for `b`.
+        // The two terms have no bits in common, so they can be added separately, and only the second depends on `b`.
         // SAFETY: the instruction set exists.
         unsafe { self.add(Self(_mm256_andnot_si256(d.0, c.0))).add(Self(_mm256_and_si256(d.0, b.0))) }
     }
@@ -76,7 +76,7 @@ impl Words for W {
         }
     }
 
-    /// Twice 8 lines of 8 words, transposed: words, then pairs, then halves of a vector change places.
+    /// Transposes two 8×8 matrices of words, by interleaving words, then pairs, then vector halves.
     #[inline(always)]
     unsafe fn block(inputs: &[*const u8; LANES_MAX], offset: usize) -> [Self; BLOCK_WORDS] {
         // SAFETY: the instruction set exists and 64 bytes of each input are readable.
@@ -130,7 +130,7 @@ impl Words for W {
 
     #[inline(always)]
     unsafe fn put(self, chains: &mut [Chain; LANES_MAX], word: usize) {
-        // SAFETY: both are 32 bytes, and any bits are words.
+        // SAFETY: both types are 32 bytes, and any bit pattern is a valid `u32`.
         let words: [u32; 8] = unsafe { std::mem::transmute(self.0) };
         let mut lane = 0;
         while lane < 8 {

@@ -9,7 +9,7 @@ use std::arch::x86_64::{
 
 use super::{BLOCK_WORDS, Chain, LANES_MAX, Words, kernel};
 
-/// Exists only where AVX-512F does.
+/// Can only be constructed if the CPU supports AVX-512F.
 #[derive(Debug)]
 pub(crate) struct Avx512(());
 
@@ -23,7 +23,7 @@ impl Avx512 {
 struct W(__m512i);
 
 impl W {
-    /// `self` plus the function of three that a truth table says.
+    /// Adds the three-input boolean function with the truth table `TABLE` to `self`.
     #[inline(always)]
     unsafe fn add_table<const TABLE: i32>(self, b: Self, c: Self, d: Self) -> Self {
         // SAFETY: the instruction set exists.
@@ -76,7 +76,7 @@ impl Words for W {
         unsafe { self.add_table::<0b0011_1001>(b, c, d) }
     }
 
-    /// 16 lines of 16 words, transposed: words, then pairs, then quarters of a vector change places.
+    /// Transposes a 16×16 matrix of words, by interleaving words, then pairs, then vector quarters.
     #[inline(always)]
     unsafe fn block(inputs: &[*const u8; LANES_MAX], offset: usize) -> [Self; BLOCK_WORDS] {
         // SAFETY: the instruction set exists and 64 bytes of each input are readable.
@@ -119,20 +119,20 @@ impl Words for W {
 
     #[inline(always)]
     unsafe fn take(chains: &[Chain; LANES_MAX], word: usize) -> Self {
-        // SAFETY: the instruction set exists; the 16 words at these places lie in the array.
+        // SAFETY: the instruction set exists; all 16 gathered words are within the array.
         Self(unsafe { _mm512_i32gather_epi32::<4>(places(), chains.as_ptr().cast::<i32>().add(word)) })
     }
 
     #[inline(always)]
     unsafe fn put(self, chains: &mut [Chain; LANES_MAX], word: usize) {
-        // SAFETY: the instruction set exists; the 16 words at these places lie in the array.
+        // SAFETY: the instruction set exists; all 16 scattered words are within the array.
         unsafe {
             _mm512_i32scatter_epi32::<4>(chains.as_mut_ptr().cast::<i32>().add(word), places(), self.0);
         }
     }
 }
 
-/// Where each chain begins, in words.
+/// Returns the offset of each chain, in words.
 #[inline(always)]
 unsafe fn places() -> __m512i {
     // SAFETY: the instruction set exists.

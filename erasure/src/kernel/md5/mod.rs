@@ -1,9 +1,8 @@
-//! MD5's compression of whole blocks, of one stream or of many side by side: a vector holds the same word of each.
+//! The MD5 compression function, for one stream or for many in parallel, with one stream per vector lane.
 //!
-//! One stream is bound by the latency of its 64 steps, each of which needs the one before; a vector takes no longer for its 8 or 16
-//! streams than for one. RFC 1321 has the function and the names `f`, `g`, `h`, `i`.
+//! A single stream is bound by the latency of its 64 dependent steps, so a vector processes 8 or 16 streams in the same time as one. RFC 1321 defines the function and the names `f`, `g`, `h`, `i`.
 //!
-//! No closures here: they would be compiled without the instruction set of the function they are inlined into.
+//! Avoid closures here: they would be compiled without the target features of the function that they are inlined into.
 
 #[cfg(target_arch = "x86_64")]
 mod avx2;
@@ -25,29 +24,28 @@ pub(crate) use portable::{Portable4, compress};
 #[cfg(target_arch = "x86_64")]
 pub(crate) use {avx2::Avx2, avx512::Avx512};
 
-/// What a stream has come to: a, b, c, d.
+/// The chaining state of a stream: a, b, c, d.
 pub(crate) type Chain = [u32; 4];
 
-/// The most streams that a kernel takes.
+/// Maximum number of streams of any kernel.
 pub(crate) const LANES_MAX: usize = 16;
-/// What is compressed at once, bytes.
+/// MD5 block size.
 pub(crate) const BLOCK_BYTES: usize = 64;
 const BLOCK_WORDS: usize = BLOCK_BYTES / 4;
 
-/// Compresses streams side by side.
+/// Compresses several streams in parallel.
 pub(crate) trait Kernel: Send + Sync + Debug {
-    /// For tables.
+    /// Returns the name shown in benchmark tables.
     fn name(&self) -> &'static str;
-    /// How many streams take as long as one.
+    /// Returns the number of streams processed in parallel.
     fn lanes(&self) -> usize;
-    /// Fewer streams are quicker one after the other.
+    /// Returns the minimum number of streams for which the kernel beats sequential hashing.
     fn least(&self) -> usize;
-    /// Moves each chain on by the blocks of its input. At most `lanes` of both, as many of the one as of the other; all inputs are
-    /// of one length, a multiple of 64 (checked: a breach is a bug of this crate and panics).
+    /// Compresses each input into its chain. There must be equally many chains and inputs, at most `lanes`, and all inputs must have the same length, a multiple of 64. Panics otherwise.
     fn advance(&self, chains: &mut [Chain], inputs: &[&[u8]]);
 }
 
-/// The sines' fractions (RFC 1321, 3.4).
+/// The sine-derived constants (RFC 1321, 3.4).
 const SINES: [u32; 64] = [
     0xd76a_a478,
     0xe8c7_b756,
@@ -115,9 +113,9 @@ const SINES: [u32; 64] = [
     0xeb86_d391,
 ];
 
-/// One 32-bit word of each of some streams. Every function is unsafe for one reason: its instructions must exist.
+/// A vector with one 32-bit word per stream. All functions are unsafe because they require CPU support.
 trait Words: Copy {
-    /// Of how many.
+    /// Number of streams.
     const LANES: usize;
 
     /// # Safety
@@ -129,7 +127,7 @@ trait Words: Copy {
     /// # Safety
     /// The instruction set exists.
     unsafe fn rotate<const LEFT: i32, const RIGHT: i32>(self) -> Self;
-    /// `self + f(b, c, d)`, and so on: the kernel chooses the form in which `b`, which comes last, has the shortest way.
+    /// Returns `self + f(b, c, d)`; likewise for `g`, `h` and `i`. Implementations minimize the dependency chain from `b`, which is ready last.
     /// # Safety
     /// The instruction set exists.
     unsafe fn add_f(self, b: Self, c: Self, d: Self) -> Self;
@@ -146,17 +144,17 @@ trait Words: Copy {
     /// # Safety
     /// The instruction set exists, and 64 bytes at `offset` from each of the first `LANES` inputs are readable.
     unsafe fn block(inputs: &[*const u8; LANES_MAX], offset: usize) -> [Self; BLOCK_WORDS];
-    /// Word `word` of the first `LANES` chains.
+    /// Loads word `word` of the first `LANES` chains.
     /// # Safety
     /// The instruction set exists.
     unsafe fn take(chains: &[Chain; LANES_MAX], word: usize) -> Self;
-    /// Puts it back.
+    /// Stores the lanes to word `word` of the chains.
     /// # Safety
     /// The instruction set exists.
     unsafe fn put(self, chains: &mut [Chain; LANES_MAX], word: usize);
 }
 
-/// Twice the streams in two vectors: a step of the one runs while a step of the other waits for its result.
+/// Doubles the lane count with two vectors, so that each hides the other's latency.
 #[derive(Clone, Copy)]
 struct Pair<W>(W, W);
 
@@ -240,7 +238,7 @@ impl<W: Words> Words for Pair<W> {
     }
 }
 
-/// Four steps, after which each of the four has changed.
+/// Runs one round of 16 steps, in groups of four that update each state word once.
 macro_rules! four_steps {
     ($function:ident, $chain:ident, $words:ident, $first:expr, $index:expr, $($place:tt: $left:literal),*) => {
         let mut step = 0;
@@ -258,7 +256,7 @@ macro_rules! four_steps {
     };
 }
 
-/// What word a step takes, in each of the four rounds.
+/// This function and the next three give the message word of each step in the four rounds.
 const fn identity(at: usize) -> usize {
     at % 16
 }
@@ -278,7 +276,7 @@ const fn by_7(at: usize) -> usize {
 /// The instruction set exists, and `64 * blocks` bytes at each of the first `W::LANES` inputs are readable.
 #[inline(always)]
 unsafe fn advance<W: Words>(chains: &mut [Chain; LANES_MAX], inputs: &[*const u8; LANES_MAX], blocks: usize) {
-    // SAFETY: as the caller promises; every offset is less than `64 * blocks` by a block or more.
+    // SAFETY: guaranteed by the caller; every offset is at least one block below `64 * blocks`.
     unsafe {
         let mut chain = [W::take(chains, 0), W::take(chains, 1), W::take(chains, 2), W::take(chains, 3)];
         let mut block = 0;
@@ -305,7 +303,7 @@ unsafe fn advance<W: Words>(chains: &mut [Chain; LANES_MAX], inputs: &[*const u8
     }
 }
 
-/// Compresses the whole blocks of one stream, as [`compress`] does: the CRC-64/NVME of what came before, of which it is `before`, and these.
+/// Compresses whole blocks of one stream, like [`compress`]. Also returns the CRC-64/NVME `before`, extended over `blocks`.
 pub(crate) fn compress_with_crc(chain: &mut Chain, blocks: &[u8], before: u64) -> u64 {
     #[cfg(target_arch = "x86_64")]
     if !blocks.is_empty() && is_x86_feature_detected!("pclmulqdq") {
@@ -316,7 +314,7 @@ pub(crate) fn compress_with_crc(chain: &mut Chain, blocks: &[u8], before: u64) -
     crc64_combine(before, crc64(blocks), blocks.len() as u64)
 }
 
-/// Checks the lengths, and gives lanes that nobody uses the first stream, whose result they drop.
+/// Validates the lengths and calls `advance`. Unused lanes process the first stream, and their results are discarded.
 fn with_all_lanes(
     lanes: usize,
     chains: &mut [Chain],
@@ -342,8 +340,7 @@ fn with_all_lanes(
     }
 }
 
-/// The kernel of an instruction set: the generic loop behind functions that enable it, one with few lanes and one with all. The type
-/// `$kernel` has values only where the instructions exist.
+/// Defines the kernel for an instruction set: two wrappers that enable the target features for the generic loop, one for few lanes and one for all. The type `$kernel` must only be constructible if the CPU has the features.
 macro_rules! kernel {
     ($kernel:ident, $name:literal, $few:ty, $all:ty, least $least:literal $(, #[$enable:meta])?) => {
         $(#[$enable])?
@@ -352,7 +349,7 @@ macro_rules! kernel {
             inputs: &[*const u8; $crate::kernel::md5::LANES_MAX],
             blocks: usize,
         ) {
-            // SAFETY: the caller promises what the loop asks for, and the instructions are enabled.
+            // SAFETY: the caller upholds the loop's contract, and the target features are enabled.
             unsafe { $crate::kernel::md5::advance::<$few>(chains, inputs, blocks) }
         }
 
@@ -362,7 +359,7 @@ macro_rules! kernel {
             inputs: &[*const u8; $crate::kernel::md5::LANES_MAX],
             blocks: usize,
         ) {
-            // SAFETY: the caller promises what the loop asks for, and the instructions are enabled.
+            // SAFETY: the caller upholds the loop's contract, and the target features are enabled.
             unsafe { $crate::kernel::md5::advance::<$all>(chains, inputs, blocks) }
         }
 
@@ -382,7 +379,7 @@ macro_rules! kernel {
             fn advance(&self, chains: &mut [$crate::kernel::md5::Chain], inputs: &[&[u8]]) {
                 let few = inputs.len() <= <$few as $crate::kernel::md5::Words>::LANES;
                 $crate::kernel::md5::with_all_lanes(self.lanes(), chains, inputs, |chains, inputs, blocks| {
-                    // SAFETY: `self` exists, so the instructions do; every pointer is that of a slice of `64 * blocks` bytes.
+                    // SAFETY: `self` proves CPU support; every pointer comes from a slice of `64 * blocks` bytes.
                     unsafe {
                         if few {
                             advance_few(chains, inputs, blocks);

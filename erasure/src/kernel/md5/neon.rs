@@ -1,5 +1,4 @@
-//! 16 streams in four of AArch64's vectors, which take as long as one would: each instruction of a step waits for the one before. Up to
-//! four are twice as quick in ordinary registers (as LLVM's models of Neoverse V2 and N1 have it; it ran on no such processor).
+//! 16 streams in four AArch64 vectors, which take as long as one because each instruction of a step depends on the previous one. Up to four streams are twice as fast in general-purpose registers (according to LLVM's models of Neoverse V2 and N1; not measured on hardware).
 
 use std::arch::aarch64::{
     uint32x4_t, vaddq_u32, vbslq_u32, vdupq_n_u32, veorq_u32, vld1q_u32, vornq_u32, vreinterpretq_u32_u64,
@@ -10,7 +9,7 @@ use std::arch::aarch64::{
 use super::portable::Lanes;
 use super::{BLOCK_WORDS, Chain, LANES_MAX, Pair, Words, kernel};
 
-/// Exists only where NEON does.
+/// Can only be constructed if the CPU supports NEON.
 #[derive(Debug)]
 pub(crate) struct Neon(());
 
@@ -68,7 +67,7 @@ impl Words for W {
         unsafe { self.add(Self(veorq_u32(c.0, vornq_u32(b.0, d.0)))) }
     }
 
-    /// Four times 4 lines of 4 words, transposed: words, then pairs change places.
+    /// Transposes four 4×4 matrices of words, by interleaving words, then pairs.
     #[inline(always)]
     unsafe fn block(inputs: &[*const u8; LANES_MAX], offset: usize) -> [Self; BLOCK_WORDS] {
         // SAFETY: the instruction set exists and 64 bytes of each input are readable; the loads need no alignment.
@@ -115,10 +114,10 @@ impl Words for W {
     }
 }
 
-/// The first pairs of both, and the second ones.
+/// Returns the low word pairs of both vectors, and their high pairs.
 ///
 /// # Safety
-/// NEON exists.
+/// The CPU must support NEON.
 #[inline(always)]
 unsafe fn pairs([a, b]: [uint32x4_t; 2]) -> [W; 2] {
     // SAFETY: as the caller promises.

@@ -1,5 +1,4 @@
-//! Without intrinsics: one stream in the processor's ordinary registers, and four that the compiler puts into the target's vectors, or
-//! into ordinary registers where there are many.
+//! Portable MD5 without intrinsics: one stream in general-purpose registers, or four that the compiler vectorizes, or keeps in general-purpose registers if the target has enough.
 
 use super::{BLOCK_WORDS, Chain, LANES_MAX, Words, kernel};
 
@@ -46,14 +45,13 @@ impl<const N: usize> Lanes<N> {
         self.zip_with(other, |a, b| a | !b)
     }
 
-    /// The same, computed before anything is added to it. Of one stream, each step waits for the one before: the compiler would else add in another
-    /// order, in which more of a step has to wait.
+    /// An optimization barrier that forces `self` to be computed before anything is added to it. For a single stream, the compiler would otherwise reorder the additions and lengthen the critical path.
     #[inline(always)]
     fn opaque(self) -> Self {
         #[cfg(all(target_arch = "x86_64", not(miri)))]
         if N == 1 {
             let mut word = self.0[0];
-            // SAFETY: there is no instruction in it.
+            // SAFETY: the assembly is only a comment.
             unsafe {
                 std::arch::asm!("/* {0:e} */", inout(reg) word, options(pure, nomem, nostack, preserves_flags));
             }
@@ -83,26 +81,26 @@ impl<const N: usize> Words for Lanes<N> {
 
     #[inline(always)]
     unsafe fn add_f(self, b: Self, c: Self, d: Self) -> Self {
-        // SAFETY: no instruction that not every processor has.
+        // SAFETY: uses only portable instructions.
         unsafe { self.opaque().add(c.xor(d).and(b).xor(d)) }
     }
 
     #[inline(always)]
     unsafe fn add_g(self, b: Self, c: Self, d: Self) -> Self {
-        // The two halves have no bit in common, so they can be added one after the other: only the second waits for `b`.
-        // SAFETY: no instruction that not every processor has.
+        // The two terms have no bits in common, so they can be added separately, and only the second depends on `b`.
+        // SAFETY: uses only portable instructions.
         unsafe { self.add(d.and_not(c)).opaque().add(d.and(b)) }
     }
 
     #[inline(always)]
     unsafe fn add_h(self, b: Self, c: Self, d: Self) -> Self {
-        // SAFETY: no instruction that not every processor has.
+        // SAFETY: uses only portable instructions.
         unsafe { self.opaque().add(c.xor(d).xor(b)) }
     }
 
     #[inline(always)]
     unsafe fn add_i(self, b: Self, c: Self, d: Self) -> Self {
-        // SAFETY: no instruction that not every processor has.
+        // SAFETY: uses only portable instructions.
         unsafe { self.opaque().add(c.xor(b.or_not(d))) }
     }
 
@@ -146,11 +144,11 @@ impl<const N: usize> Words for Lanes<N> {
 
 kernel!(Portable4, "portable", W, W, least 3);
 
-/// Compresses the whole blocks of one stream; what is left over is not looked at.
+/// Compresses the whole blocks of one stream, and ignores any remainder.
 pub(crate) fn compress(chain: &mut Chain, input: &[u8]) {
     let mut chains = [*chain; LANES_MAX];
     let inputs = [input.as_ptr(); LANES_MAX];
-    // SAFETY: no instruction that not every processor has; so many whole blocks are in the slice.
+    // SAFETY: uses only portable instructions, and the slice holds that many whole blocks.
     unsafe { super::advance::<Lanes<1>>(&mut chains, &inputs, input.len() / super::BLOCK_BYTES) };
     *chain = chains[0];
 }

@@ -1,4 +1,4 @@
-//! AVX2: products by two nibble shuffles; with VPCLMULQDQ the block CRCs too, in the same registers.
+//! The AVX2 kernel: multiplies with two nibble shuffles. With VPCLMULQDQ, it also computes block CRCs in the same registers.
 
 use std::arch::x86_64::{
     __m128i, __m256i, _mm_loadu_si128, _mm_sfence, _mm256_and_si256, _mm256_broadcastsi128_si256,
@@ -11,10 +11,10 @@ use crate::kernel::dispatch::kernel;
 use crate::kernel::vector::Vector;
 use crate::kernel::x86::crc256::{self, Folded};
 
-/// Exists only where AVX2 does.
+/// Can only be constructed if the CPU supports AVX2.
 #[derive(Debug)]
 pub(super) struct Avx2 {
-    /// Whether VPCLMULQDQ exists too.
+    /// Whether the CPU also supports VPCLMULQDQ.
     carryless: bool,
 }
 

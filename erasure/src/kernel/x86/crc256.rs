@@ -1,4 +1,4 @@
-//! CRC-64/NVME folded to 32 bytes, for many streams side by side: on processors with VPCLMULQDQ and without AVX-512.
+//! CRC-64/NVME folding in 32-byte registers, for many streams in parallel, on processors with VPCLMULQDQ but without AVX-512.
 
 use std::arch::x86_64::{
     __m256i, _mm_xor_si128, _mm256_castsi256_si128, _mm256_clmulepi64_epi128, _mm256_extracti128_si256,
@@ -8,18 +8,17 @@ use std::arch::x86_64::{
 use crate::kernel::vector::{Checksum, Vector};
 use crate::kernel::x86::crc64;
 
-/// Whether the instructions exist, where AVX2 does.
+/// Whether the CPU supports the required instructions in addition to AVX2.
 pub(super) fn detect() -> bool {
     is_x86_feature_detected!("vpclmulqdq") && is_x86_feature_detected!("pclmulqdq")
 }
 
-/// A vector that is one register of 256 bits.
+/// A vector held in a single 256-bit register.
 pub(super) trait Register: Vector {
-    /// That register.
     fn register(self) -> __m256i;
 }
 
-/// What is folded, and by what.
+/// The CRC-64/NVME checksum, with its folding constants.
 #[derive(Clone, Copy)]
 pub(super) struct Folded {
     fold_constants: __m256i,
@@ -67,10 +66,10 @@ unsafe fn lanes([[a, b], [c, d]]: [[i64; 2]; 2]) -> __m256i {
     unsafe { _mm256_set_epi64x(d, c, b, a) }
 }
 
-/// Each 128 bits of `folded` moved on, plus `next`.
+/// Advances each 128-bit lane of `folded` by the fold distance, and adds `next`.
 ///
 /// # Safety
-/// AVX2 and VPCLMULQDQ exist.
+/// The CPU must support AVX2 and VPCLMULQDQ.
 #[inline(always)]
 unsafe fn fold_step(folded: __m256i, fold_constants: __m256i, next: __m256i) -> __m256i {
     // SAFETY: as the caller promises.

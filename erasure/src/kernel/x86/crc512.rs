@@ -1,4 +1,4 @@
-//! CRC-64/NVME folded to 64 bytes, for many streams side by side.
+//! CRC-64/NVME folding in 64-byte registers, for many streams in parallel.
 
 use std::arch::x86_64::{
     __m128i, __m512i, _mm_xor_si128, _mm256_castsi256_si128, _mm256_extracti128_si256, _mm256_xor_si256,
@@ -9,13 +9,12 @@ use std::arch::x86_64::{
 use crate::kernel::vector::{Checksum, Vector};
 use crate::kernel::x86::crc64;
 
-/// A vector that is one register of 512 bits.
+/// A vector held in a single 512-bit register.
 pub(in crate::kernel) trait Register: Vector {
-    /// That register.
     fn register(self) -> __m512i;
 }
 
-/// What is folded, and by what.
+/// The CRC-64/NVME checksum, with its folding constants.
 #[derive(Clone, Copy)]
 pub(in crate::kernel) struct Folded {
     fold_constants: __m512i,
@@ -67,17 +66,17 @@ pub(in crate::kernel) unsafe fn lanes([[a, b], [c, d], [e, f], [g, h]]: [[i64; 2
     unsafe { _mm512_set_epi64(h, g, f, e, d, c, b, a) }
 }
 
-/// Each 128 bits of `folded` moved on, plus `next`.
+/// Advances each 128-bit lane of `folded` by the fold distance, and adds `next`.
 ///
 /// # Safety
-/// AVX-512F and VPCLMULQDQ exist.
+/// The CPU must support AVX-512F and VPCLMULQDQ.
 #[inline(always)]
 pub(in crate::kernel) unsafe fn fold_step(
     folded: __m512i,
     fold_constants: __m512i,
     next: __m512i,
 ) -> __m512i {
-    // SAFETY: as the caller promises; 0x96 is the exclusive or of three.
+    // SAFETY: guaranteed by the caller. 0x96 is the truth table of a three-way XOR.
     unsafe {
         let first = _mm512_clmulepi64_epi128::<0x00>(folded, fold_constants);
         let second = _mm512_clmulepi64_epi128::<0x11>(folded, fold_constants);
@@ -85,10 +84,10 @@ pub(in crate::kernel) unsafe fn fold_step(
     }
 }
 
-/// The sum of the four 128 bits.
+/// XORs the four 128-bit lanes together.
 ///
 /// # Safety
-/// AVX-512F exists.
+/// The CPU must support AVX-512F.
 #[inline(always)]
 pub(in crate::kernel) unsafe fn xor_lanes(lanes: __m512i) -> __m128i {
     // SAFETY: as the caller promises.

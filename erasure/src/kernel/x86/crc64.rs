@@ -1,15 +1,12 @@
-//! CRC-64/NVME by carry-less multiplication: the constants, and the end of every stream.
+//! CRC-64/NVME by carry-less multiplication: the folding constants and the final reduction.
 //!
-//! A message of any length is folded into a vector that has the same remainder; whoever owns the stream keeps it in a register.
-//! Bit-reversed as the CRC is: the first bit of the message, the highest power, is bit 0 of the first byte. A carry-less product of
-//! two bit-reversed numbers is one bit short, hence each `- 1` (Gopal et al., "Fast CRC Computation for Generic Polynomials Using
-//! PCLMULQDQ", 2009).
+//! A message of any length is folded into a vector with the same remainder, which the caller keeps in a register. Like the CRC, values are bit-reflected: the first bit of the message, the highest power, is bit 0 of the first byte. The carry-less product of two reflected numbers is one bit short, hence each `- 1` (Gopal et al., "Fast CRC Computation for Generic Polynomials Using PCLMULQDQ", 2009).
 
 use std::arch::x86_64::{
     __m128i, _mm_clmulepi64_si128, _mm_cvtsi64_si128, _mm_cvtsi128_si64, _mm_unpackhi_epi64,
 };
 
-/// The polynomial, its highest power in the lowest bit.
+/// The polynomial, reflected.
 const POLYNOMIAL: u64 = 0x9a6c_9329_ac4b_c9b5;
 
 /// `value · x^power` modulo the polynomial; a negative power divides. Bit 63 is the coefficient of `x^0`.
@@ -28,12 +25,12 @@ const fn shifted(mut value: u64, power: i32) -> u64 {
 
 const ONE: u64 = 1 << 63;
 
-/// What moves the first and the second half of 128 bits on by so many bits.
+/// Returns the factors that advance the two halves of a 128-bit lane by `bits` bits.
 pub(in crate::kernel) const fn fold_constants(bits: i32) -> [i64; 2] {
     [shifted(ONE, bits + 64 - 1).cast_signed(), shifted(ONE, bits - 1).cast_signed()]
 }
 
-/// The initial value (all ones, added to the first 8 bytes) as it is one vector of so many bits earlier.
+/// Returns the initial value (all ones, XORed into the first 8 bytes), shifted back by one vector of `vector_bits` bits.
 pub(super) const fn seed(vector_bits: i32) -> i64 {
     shifted(u64::MAX, -vector_bits).cast_signed()
 }
@@ -42,7 +39,7 @@ pub(super) const fn seed(vector_bits: i32) -> i64 {
 const QUOTIENT: u64 = quotient();
 
 const fn quotient() -> u64 {
-    // Long division: the dividend is x^64 after the first term was taken off, that is the polynomial itself.
+    // Long division. After the first step the dividend is x^64, which reduces to the polynomial itself.
     let mut remainder = POLYNOMIAL;
     let mut quotient = 0;
     let mut bit = 0;
@@ -56,10 +53,10 @@ const fn quotient() -> u64 {
     quotient
 }
 
-/// The CRC of what was folded to 128 bits: reduced to 64 by Barrett's method, and the final complement.
+/// Turns a 128-bit folded state into the CRC: Barrett reduction to 64 bits, then the final complement.
 ///
 /// # Safety
-/// PCLMULQDQ exists.
+/// The CPU must support PCLMULQDQ.
 #[inline(always)]
 pub(in crate::kernel) unsafe fn remainder(folded: __m128i) -> u64 {
     // SAFETY: as the caller promises; every x86-64 processor has SSE2.

@@ -1,4 +1,4 @@
-//! GFNI on 256 bits: one instruction a product; with VPCLMULQDQ the block CRCs too, in the same registers.
+//! The 256-bit GFNI kernel: one instruction per multiplication. With VPCLMULQDQ, it also computes block CRCs in the same registers.
 
 use std::arch::x86_64::{
     __m256i, _mm_sfence, _mm256_gf2p8affine_epi64_epi8, _mm256_loadu_si256, _mm256_set1_epi64x,
@@ -10,10 +10,10 @@ use crate::kernel::dispatch::kernel;
 use crate::kernel::vector::Vector;
 use crate::kernel::x86::crc256::{self, Folded};
 
-/// Exists only where AVX2 and GFNI do.
+/// Can only be constructed if the CPU supports AVX2 and GFNI.
 #[derive(Debug)]
 pub(super) struct Gfni256 {
-    /// Whether VPCLMULQDQ exists too.
+    /// Whether the CPU also supports VPCLMULQDQ.
     carryless: bool,
 }
 

@@ -1,4 +1,4 @@
-//! GFNI on 512 bits: one instruction a product; with VPCLMULQDQ the block CRCs too, in the same registers.
+//! The 512-bit GFNI kernel: one instruction per multiplication. With VPCLMULQDQ, it also computes block CRCs in the same registers.
 
 use std::arch::x86_64::{
     __m512i, _mm_sfence, _mm512_gf2p8affine_epi64_epi8, _mm512_loadu_si512, _mm512_set1_epi64,
@@ -10,10 +10,10 @@ use crate::kernel::dispatch::kernel;
 use crate::kernel::vector::Vector;
 use crate::kernel::x86::crc512::{self, Folded};
 
-/// Exists only where AVX-512 (F, BW) and GFNI do.
+/// Can only be constructed if the CPU supports AVX-512 (F, BW) and GFNI.
 #[derive(Debug)]
 pub(super) struct Gfni512 {
-    /// Whether VPCLMULQDQ exists too.
+    /// Whether the CPU also supports VPCLMULQDQ.
     carryless: bool,
 }
 

@@ -1,8 +1,6 @@
-//! The kernels of x86-64: GFNI on 512 and on 256 bits, nibble shuffles with AVX2 and with SSSE3.
+//! The x86-64 kernels: GFNI with 512 and 256 bits, and nibble shuffles with AVX2 and SSSE3.
 //!
-//! With GFNI a product is one `gf2p8affineqb` by the constant's bit matrix (`gf2p8mulb` is for another polynomial); without, two
-//! shuffles that look the nibbles' products up (Plank, Greenan, Miller, "Screaming Fast Galois Field Arithmetic Using Intel SIMD
-//! Instructions", FAST 2013).
+//! With GFNI, a multiplication is one `gf2p8affineqb` with the constant's bit matrix (`gf2p8mulb` uses a different polynomial). Without it, two shuffles look up the products of the nibbles (Plank, Greenan, Miller, "Screaming Fast Galois Field Arithmetic Using Intel SIMD Instructions", FAST 2013).
 
 pub(super) mod avx2;
 mod crc256;
@@ -14,7 +12,7 @@ mod ssse3;
 
 use crate::kernel::Kernel;
 
-/// Those whose instructions this machine has, fastest first.
+/// Returns the kernels that this CPU supports, fastest first.
 pub(super) fn all() -> Vec<Box<dyn Kernel>> {
     fn boxed<K: Kernel + 'static>(kernel: K) -> Box<dyn Kernel> {
         Box::new(kernel)

@@ -1,4 +1,4 @@
-//! SSSE3: products by two nibble shuffles of 128 bits, for what has neither AVX2 nor GFNI.
+//! The SSSE3 kernel, for CPUs without AVX2 or GFNI: multiplies with two 128-bit nibble shuffles.
 
 use std::arch::x86_64::{
     __m128i, _mm_and_si128, _mm_loadu_si128, _mm_set1_epi8, _mm_sfence, _mm_shuffle_epi8, _mm_srli_epi64,
@@ -9,7 +9,7 @@ use crate::field::NIBBLE_TABLES;
 use crate::kernel::dispatch::kernel;
 use crate::kernel::vector::Vector;
 
-/// Exists only where SSSE3 does.
+/// Can only be constructed if the CPU supports SSSE3.
 #[derive(Debug)]
 pub(super) struct Ssse3(());
 

@@ -1,4 +1,4 @@
-//! The full backup that this gateway stores beside the increments, and when it makes way for another.
+//! The background task that stores a full backup alongside the incremental ones, and its cancellation.
 
 use super::BackupError;
 use std::future::Future;
@@ -7,18 +7,18 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use tenfour_metadata_client::api::BackupInfo;
 use tokio::task::JoinSet;
 
-/// At most one. It ends with this.
+/// Holds at most one running full backup, which is aborted on drop.
 #[derive(Default)]
 pub(super) struct FullBackupTask {
     task: JoinSet<Result<BackupInfo, BackupError>>,
-    /// Its number, once it has one.
+    /// The backup's number; 0 until it is allocated.
     number: Arc<AtomicU64>,
-    /// Increments were taken meanwhile when it was begun, so it takes its time.
+    /// Whether it runs slowly, because incremental backups were possible when it started.
     is_throttled: bool,
 }
 
 impl FullBackupTask {
-    /// Begins one, which notes its number.
+    /// Spawns `store`, which must record the backup's number in its argument.
     pub(super) fn start<F>(is_throttled: bool, store: impl FnOnce(Arc<AtomicU64>) -> F) -> Self
     where
         F: Future<Output = Result<BackupInfo, BackupError>> + Send + 'static,
@@ -32,14 +32,13 @@ impl FullBackupTask {
         !self.task.is_empty()
     }
 
-    /// What became of it, and its number, when it has ended.
+    /// Returns the backup's number and error, if it has finished.
     pub(super) fn try_join(&mut self) -> Option<(u64, Option<BackupError>)> {
         let result = self.task.try_join_next()?;
         Some((self.number(), result.ok().and_then(Result::err)))
     }
 
-    /// Gives up a slow one when no increment can be taken any more, as after a split. Until it was whole there would be no new backup, and none could
-    /// follow on it then. Its number.
+    /// Cancels a throttled backup if incremental backups have become impossible, as after a split, and returns its number. Otherwise there would be no new backup until it completed, and none could build on it.
     pub(super) fn cancel_if_blocking(&mut self, can_take_increment: bool) -> Option<u64> {
         let is_blocking = self.is_throttled && !can_take_increment && self.is_running();
         is_blocking.then(|| std::mem::take(self).number())

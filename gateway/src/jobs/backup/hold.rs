@@ -1,11 +1,8 @@
-//! What the newest backup of the metadata names stays readable, whoever comes and goes.
+//! Keeps the data that the newest metadata backup references readable, independently of any one gateway.
 //!
-//! An object that was overwritten or deleted since would be lost twice if the metadata were: its new version is not in the backup, and
-//! the bytes of its old one would be garbage. So a lease that is no gateway's ([`BACKUP_HOLDER`]) reads, as it were, from before the cut on:
-//! nothing that was let go since is collected. Its watermark moves on when a later backup is whole. When none comes for long, and when a target is
-//! full, the lease is ended: then space is worth more, until the next backup begins.
+//! Otherwise, an object overwritten or deleted since the backup would be unrecoverable after a loss of the metadata: its new version is not in the backup, and its old data would have been collected. A dedicated lease ([`BACKUP_HOLDER`]) therefore acts as a reader from before the snapshot on, which prevents the collection of anything released since. Its watermark advances when a later backup completes. If none completes for a long time, or a target is full, the lease is ended to free space, until the next backup starts.
 //!
-//! All gateways see to it, by the same few words that can be repeated. Without any gateway, metadata ends it after a day, as it does theirs.
+//! All gateways maintain the lease, with idempotent commands. If no gateway is running, the metadata service ends it after a day, like a gateway's lease.
 
 use crate::gateway::Gateway;
 use tenfour_metadata_client::MetadataError;
@@ -16,16 +13,16 @@ use tenfour_metadata_client::api::{
 };
 use tenfour_types::{ConfigVersion, LeaseId, MetaGroupId};
 
-/// The lease, as one gateway knows it.
+/// This gateway's view of the backup lease.
 #[derive(Default)]
 pub(super) struct BackupHold {
     lease: Option<LeaseId>,
-    /// The backup from which on it holds.
+    /// The backup to which the watermark was last advanced.
     backup_number: u64,
 }
 
 impl BackupHold {
-    /// Shows that the lease lives, and lets go what was replaced before this backup.
+    /// Renews the lease, and releases data that was replaced before the `newest` backup.
     pub(super) async fn advance(
         &mut self,
         gateway: &Gateway,
@@ -42,7 +39,7 @@ impl BackupHold {
         Ok(())
     }
 
-    /// Lets go everything that is held for the backup; whether there was a lease.
+    /// Ends the lease, which releases all data held for the backup. Returns whether there was a lease.
     pub(super) async fn release(&mut self, gateway: &Gateway) -> Result<bool, MetadataError> {
         let Some(lease) = self.live_lease(gateway).await? else { return Ok(false) };
         let ended = gateway.metadata().cluster(ClusterCommand::EndLease { lease }).await?;
@@ -61,8 +58,7 @@ impl BackupHold {
     }
 }
 
-/// Before a backup's cut: from now on what is replaced is held. If two backups begin at the same time and find no lease, the later lease ends the
-/// earlier, and a little may be let go that the earlier backup names; the next one has all it names.
+/// Ensures that the lease exists, so that replaced data is held from now on. Must be called before a backup's snapshot. If two backups start concurrently and find no lease, the later lease ends the earlier one, and some data that the earlier backup references may be released; the next backup is complete again.
 pub(super) async fn acquire(gateway: &Gateway) -> Result<(), MetadataError> {
     if let Some(lease) = find_backup_lease(gateway).await?
         && is_alive(gateway, lease).await?
@@ -76,7 +72,7 @@ pub(super) async fn acquire(gateway: &Gateway) -> Result<(), MetadataError> {
     }
 }
 
-/// Asking is a sign of life.
+/// The query also renews the lease.
 async fn is_alive(gateway: &Gateway, lease: LeaseId) -> Result<bool, MetadataError> {
     let response = gateway.metadata().cluster_query(ClusterQuery::LeaseAlive { lease }).await?;
     Ok(response == ClusterResponse::LeaseAlive(true))
@@ -89,7 +85,7 @@ async fn find_backup_lease(gateway: &Gateway) -> Result<Option<LeaseId>, Metadat
     }
 }
 
-/// The group lets go what was replaced before that log index. Repeating it does no harm, nor does an older word that comes late.
+/// Lets the group release data that was replaced before the log index `reads_below`. Repeated and delayed commands are harmless.
 async fn release_before(
     gateway: &Gateway,
     lease: LeaseId,

@@ -1,7 +1,6 @@
-//! Has a backup of the metadata taken every so often, by one gateway of all, and says how long what the newest one names is held.
+//! Schedules periodic metadata backups across all gateways, and decides how long the data that the newest backup references is held.
 //!
-//! Every gateway looks; who finds the newest backup too old begins one, and of several who do, group 0 lets one. Clocks decide when, and
-//! nothing else. From level 3 on that is an increment, and a full backup is stored beside them from time to time.
+//! Every gateway polls, and starts a backup if the newest is too old; if several do, group 0 accepts only one. Clocks affect only the timing. From level 3 on these backups are incremental, with an occasional full backup alongside them.
 
 use super::BackupError;
 use super::full::FullBackupTask;
@@ -16,24 +15,23 @@ use tenfour_types::Scaled;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
-/// Looks between two backups.
+/// Number of polls per backup interval.
 const POLLS_PER_INTERVAL: u32 = 10;
-/// The pause between two looks, at least and at most.
+/// Bounds of the poll interval.
 const POLL_INTERVAL_RANGE: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(60));
-/// How often it is looked whether a target was full.
+/// Interval between checks for full targets.
 const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// So many intervals without a new backup, and the newest one holds nothing any more.
+/// After this many intervals without a new backup, the data held for the newest one is released.
 const RETENTION_INTERVALS: u32 = 6;
-/// When one full backup after the other was given up for another, the last has up to so many times as long: else none would ever become whole where
-/// they take longer than expected.
+/// The timeout of a full backup grows with each consecutive abandoned attempt, up to this factor. Otherwise backups that are slower than expected would never complete.
 const TIMEOUT_FACTOR_MAX: u32 = 8;
-/// Slower than this no backup is expected to be.
+/// Lowest expected backup rate.
 const MIN_BYTES_PER_SECOND: u64 = 20 << 20;
 
-/// So old may the newest backup get where none is taken by itself, before it holds nothing any more: an operator's own.
+/// How long data is held for a manual backup if automatic backups are disabled.
 const MANUAL_BACKUP_RETENTION: Duration = Duration::from_secs(3600);
 
-/// Takes backups for as long as it is held.
+/// Takes periodic backups until dropped.
 pub struct BackupScheduler(JoinHandle<()>);
 
 impl Drop for BackupScheduler {
@@ -43,8 +41,7 @@ impl Drop for BackupScheduler {
 }
 
 impl Gateway {
-    /// Sees to it, from now on, that the newest backup of the metadata is not much older than this; with zero, only to what is held for those
-    /// that an operator takes. For so long at least it stays possible to go back to each, if not too many full ones are needed for that.
+    /// Starts a task that keeps the newest metadata backup not much older than `interval`. With a zero interval, it only manages the data held for manual backups. Each backup stays restorable for at least `retention`, unless that would need too many full backups.
     pub fn schedule_backups(&self, interval: Duration, retention: Duration) -> BackupScheduler {
         let is_enabled = !interval.is_zero();
         let scheduler = SchedulerTask {
@@ -66,32 +63,32 @@ impl Gateway {
 
 struct SchedulerTask {
     gateway: Gateway,
-    /// Whether it takes backups itself.
+    /// Whether automatic backups are enabled.
     is_enabled: bool,
     retention: Duration,
     observed: ObservedBackups,
     hold: BackupHold,
-    /// Shards that were refused for want of space, as far as that was acted on.
+    /// Value of the gateway's disk-full counter when it was last acted on.
     disk_full_rejections: u64,
     full: FullBackupTask,
-    /// The newest backup when no replica knew what had changed since.
+    /// Number of a backup that cannot serve as a base, because no replica had the changes since.
     unknown_since: Option<u64>,
 }
 
-/// What this gateway has seen of backups, by its own clock.
+/// The progress of backups as this gateway has observed it, timed by its own clock.
 struct ObservedBackups {
     interval: Duration,
-    /// The number that was given out last, and since when that is known here.
+    /// The most recently allocated backup number, and when it was first observed.
     started: (u64, Instant),
-    /// The same of the newest whole one.
+    /// Likewise for the newest complete backup.
     newest: (u64, Instant),
-    /// The same of the full backup that was begun last.
+    /// Likewise for the most recently started full backup.
     full: (u64, Instant),
-    /// How many were begun since one became whole.
+    /// Full backups started since the last one completed.
     full_attempts: u32,
-    /// The number of this gateway's own last attempt that came to nothing.
+    /// Number of this gateway's last failed backup.
     failed: u64,
-    /// How long this gateway rests after that, and until when. Each attempt may leave pieces behind, which only a whole backup clears away.
+    /// The current backoff after a failure, and when it ends. Each attempt may leave chunks behind, which only a complete backup removes.
     backoff: (Duration, Instant),
 }
 
@@ -127,7 +124,7 @@ impl SchedulerTask {
         }
     }
 
-    /// Takes an increment when it is time, and begins a full backup beside them when there is need.
+    /// Takes an incremental backup if one is due, and starts a full backup in the background if one is needed.
     async fn back_up_in_series(&mut self, series: &Series) {
         while let Some((number, failed)) = self.full.try_join() {
             self.report_result(number, failed);
@@ -138,7 +135,7 @@ impl SchedulerTask {
         if can_increment && self.observed.is_due(backups, Instant::now()) {
             match self.gateway.back_up_incremental(series).await {
                 Ok(Some(_)) => {}
-                // Somebody else may have taken one meanwhile. If not, a full one is needed.
+                // A full backup is needed, unless another gateway has taken a backup in the meantime.
                 Ok(None) => self.unknown_since = newest,
                 Err(error) => self.report_result(backups.last_started + 1, Some(error)),
             }
@@ -168,7 +165,7 @@ impl SchedulerTask {
         }
     }
 
-    /// Whether the next backup can be an increment, as far as this gateway knows.
+    /// Whether the next backup can be incremental, as far as this gateway knows.
     fn can_increment(&self, series: &Series) -> bool {
         let newest = series.increment_base().map(|(newest, _)| newest.number);
         newest.is_some() && self.unknown_since != newest
@@ -176,14 +173,14 @@ impl SchedulerTask {
 
     fn report_result(&mut self, number: u64, failed: Option<BackupError>) {
         let Some(error) = failed else { return };
-        // Who was faster takes one now.
+        // A rejection means that another gateway won the race, so no backoff is needed.
         if !matches!(error, BackupError::Rejected(_)) {
             self.observed.record_failure(number, Instant::now());
         }
         tracing::warn!(%error, "metadata backup failed; will retry");
     }
 
-    /// Until the first backup is whole, what the attempts hold is given up as after it.
+    /// Advances or releases the backup lease. Data held for attempts before the first complete backup expires in the same way.
     async fn hold(&mut self, series: &Series) {
         let (now, known) = (Instant::now(), &series.known.backups);
         let is_fresh = self.observed.is_fresh(now);
@@ -199,7 +196,7 @@ impl SchedulerTask {
         }
     }
 
-    /// Lets go what is held only for the backup, when a target was found full.
+    /// Releases the data held for the backup if a target has reported being full.
     async fn release_held_space(&mut self) {
         let rejected = self.gateway.shared.disk_full_rejections.load(Ordering::Relaxed);
         if self.disk_full_rejections == rejected {
@@ -229,7 +226,7 @@ impl ObservedBackups {
         (self.interval / POLLS_PER_INTERVAL).clamp(POLL_INTERVAL_RANGE.0, POLL_INTERVAL_RANGE.1)
     }
 
-    /// Notes that this gateway's own attempt came to nothing.
+    /// Records a failure of this gateway's own attempt, and increases the backoff.
     fn record_failure(&mut self, number: u64, now: Instant) {
         self.failed = number;
         let backoff = (self.backoff.0 * 2).max(self.poll_interval()).min(self.interval);
@@ -257,33 +254,33 @@ impl ObservedBackups {
         }
     }
 
-    /// Whether this gateway has rested enough after an attempt that came to nothing.
+    /// Whether the backoff after a failed attempt has elapsed.
     fn is_backoff_over(&self, now: Instant) -> bool {
         now >= self.backoff.1
     }
 
-    /// Whether somebody seems to store a full backup beside the increments.
+    /// Whether some gateway appears to be storing a full backup.
     fn is_full_in_progress(&self, series: &Series, can_increment: bool, now: Instant) -> bool {
         let timeout = self.interval + series.timeout(can_increment).scaled();
         let is_within_timeout = now - self.full.1 < timeout * self.full_attempts.clamp(1, TIMEOUT_FACTOR_MAX);
         series.known.is_full_in_progress() && self.full.0 != self.failed && is_within_timeout
     }
 
-    /// Whether the newest whole one still holds what it names.
+    /// Whether the newest complete backup is recent enough for its data to be held.
     fn is_fresh(&self, now: Instant) -> bool {
         now - self.newest.1 < self.interval * RETENTION_INTERVALS
     }
 
-    /// Whether somebody seems to take one: it has the time that one as large as the last takes.
+    /// Whether some gateway appears to be taking a backup. The timeout scales with the size of the last one.
     fn is_in_progress(&self, known: &Backups, now: Instant) -> bool {
         let bytes = known.newest().map_or(0, |newest| newest.bytes);
         let timeout = self.interval + Duration::from_secs(bytes / MIN_BYTES_PER_SECOND).scaled();
-        // A full backup takes its time, and others go on.
+        // A full backup is slow, and does not block incremental ones.
         let is_awaited = known.last_started > known.highest() && known.last_started != self.full.0;
         is_awaited && known.last_started != self.failed && now - self.started.1 < timeout
     }
 
-    /// Whether it is time for another one.
+    /// Whether the next backup is due.
     fn is_due(&self, known: &Backups, now: Instant) -> bool {
         if self.is_in_progress(known, now) || !self.is_backoff_over(now) {
             return false;

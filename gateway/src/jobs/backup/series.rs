@@ -1,6 +1,6 @@
-//! How the next backup builds on those that there are: whether it may be an increment, and whether it is time for another full one.
+//! Decides whether the next backup can be incremental, and when another full backup is due.
 //!
-//! A full backup is paced, so that clients do not notice it. Increments go on meanwhile, and those that were cut after it follow on it once it is whole.
+//! Full backups are throttled, so that clients do not notice them. Incremental backups continue meanwhile, and those with a later snapshot build on the full backup once it completes.
 
 use super::backup_positions;
 use crate::gateway::Gateway;
@@ -12,25 +12,25 @@ use tenfour_placement::NodeState;
 use tenfour_types::TargetId;
 use tenfour_types::level::INCREMENTAL_BACKUPS;
 
-/// Increments that follow on a full backup, at most: each is read by a restoration, and one that is damaged spoils those behind it.
+/// Maximum number of increments after a full backup. A restore reads all of them, and a damaged one invalidates its successors.
 const INCREMENTS_MAX: usize = 144;
-/// When the increments together have grown to this part of the full backup, the next one is cheaper to restore.
+/// A new full backup is due when the increments exceed the last one's size divided by this, since it is then cheaper to restore.
 const INCREMENTS_SIZE_DIVISOR: u64 = 2;
-/// But not before they have grown to this, bytes.
+/// Minimum total size of the increments before their size triggers a full backup.
 const INCREMENTS_BYTES_MIN: u64 = 64 << 20;
-/// A full backup is stored in about this time, if that is not slower than `RATE_MIN`.
+/// Target duration of a full backup, unless that would be slower than `RATE_MIN`.
 const FULL_TARGET_DURATION: Duration = Duration::from_hours(3);
-/// Bytes a second.
+/// Minimum rate of a full backup, in bytes per second.
 const RATE_MIN: u64 = 8 << 20;
-/// The same where no increment can be taken before it is whole.
+/// Rate, in bytes per second, of a full backup while no increments can be taken.
 const RATE_URGENT: u64 = 64 << 20;
 
-/// What the cluster knows of its backups.
+/// The cluster's record of its backups.
 pub(super) struct Series {
     pub(super) known: BackupSeries,
-    /// Whether there may be increments: from level 3 on.
+    /// Whether incremental backups are supported (level 3 and later).
     pub(super) is_incremental: bool,
-    /// For how long it stays possible to go back to a backup, as far as its number allows.
+    /// How long a backup stays restorable, subject to the limit on their number.
     pub(super) retention: Duration,
 }
 
@@ -48,13 +48,13 @@ impl Series {
         }
     }
 
-    /// The newest backup and how far it goes in each index group, when an increment can follow on it.
+    /// Returns the newest backup and its log position in each index group, if an increment can build on it.
     pub(super) fn increment_base(&self) -> Option<(&BackupInfo, LogPositions)> {
         let newest = self.known.backups.newest().filter(|_| self.known.full.series != 0)?;
         Some((newest, backup_positions(newest))).filter(|(_, reached)| !reached.is_empty())
     }
 
-    /// Whether the increments have become too many, or shards of the full backup were lost: nothing repairs those.
+    /// Whether a full backup is needed, because the increments are too many or too large, or because the last one has lost shards. Backup shards are not repaired.
     pub(super) fn needs_full(&self, lost: &[TargetId]) -> bool {
         let Some(full) = self.newest_full() else { return true };
         let later = self.known.backups.kept.iter().filter(|kept| kept.number > full.number);
@@ -68,7 +68,7 @@ impl Series {
         self.known.full.kept.last()
     }
 
-    /// How fast a full backup is stored, bytes a second, depending on whether increments are taken meanwhile.
+    /// Returns the rate limit of a full backup in bytes per second, which depends on whether increments continue meanwhile.
     pub(super) fn rate_limit(&self, can_increment: bool) -> u64 {
         match self.newest_full() {
             Some(full) if can_increment => (full.bytes / FULL_TARGET_DURATION.as_secs()).max(RATE_MIN),
@@ -76,7 +76,7 @@ impl Series {
         }
     }
 
-    /// How long another gateway is given for one. Before the first of a series, the largest backup that there is tells how long they take.
+    /// Returns the time allowed for another gateway's full backup. Before the first of a series, it is estimated from the largest existing backup.
     pub(super) fn timeout(&self, can_increment: bool) -> Duration {
         let largest = || self.known.backups.kept.iter().map(|kept| kept.bytes).max().unwrap_or(0);
         let bytes = self.newest_full().map_or_else(largest, |full| full.bytes);
@@ -84,7 +84,7 @@ impl Series {
     }
 }
 
-/// The targets that are out of service for good, those among them that are no longer in the map: what they held of backups is lost.
+/// Returns the targets that are permanently out of service, including those removed from the map. Their backup shards are lost.
 pub(super) async fn lost_targets(gateway: &Gateway) -> Result<Vec<TargetId>, MetadataError> {
     let ClusterResponse::Removed { targets: mut lost, .. } =
         gateway.metadata().cluster_query(ClusterQuery::Removed).await?
@@ -107,7 +107,7 @@ mod tests {
     use tenfour_metadata_client::api::backup::FullBackups;
     use tenfour_types::MetaGroupId;
 
-    /// A full backup of so many bytes, and increments on it.
+    /// Builds a series with one full backup and increments of the given sizes.
     fn series(full_bytes: u64, increments: &[u64]) -> Series {
         let applied = vec![(MetaGroupId(0), 3), (MetaGroupId(1), 30)];
         let info = |(number, bytes)| BackupInfo { number, taken_ms: 1, bytes, applied: applied.clone() };

@@ -1,4 +1,4 @@
-//! Whose turn it is to deliver a backlog, and when: the first gateway at once, the others when it does not move.
+//! Decides which gateway delivers a backlog, and when: the primary immediately, and the others only if it stalls.
 
 use super::rejections::RejectedEvents;
 use std::collections::BTreeSet;
@@ -7,34 +7,32 @@ use tenfour_metadata_client::api::index::Backlog;
 use tenfour_types::Scaled as _;
 use tokio::time::Instant;
 
-/// A backlog that does not move for so long is the next gateway's too: the first one may not know its target.
+/// If a backlog stalls for this long, the next gateway in rank delivers it too, since the primary may not have its target configured.
 const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(60);
-/// After a failure it is tried again after so long, at least and at most.
+/// Bounds of the backoff after a failure.
 const BACKOFF_RANGE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
-/// A backlog whose target nobody knows any more is kept for so long.
+/// A backlog whose target is no longer configured is kept for this long.
 const ABANDONED_AFTER: Duration = Duration::from_secs(3600);
 
-/// What is to be done with a backlog.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum BacklogAction {
     Wait,
     Deliver,
-    /// Dropped, if its target is gone from everywhere.
+    /// Drop the backlog, unless a bucket still has a rule for its target.
     Abandoned,
 }
 
-/// What this gateway has seen of a backlog.
+/// This gateway's view of a backlog.
 pub(super) struct BacklogState {
-    /// How far it is delivered, and since when.
+    /// All events below this number are delivered; `since` is when that last advanced.
     delivered_below: u64,
     since: Instant,
-    /// Whether this gateway has delivered it so far.
+    /// Whether this gateway was the last to advance the backlog.
     is_owner: bool,
-    /// A page of it is being delivered.
+    /// Whether a page is being delivered.
     pub(super) is_running: bool,
-    /// Events after one that failed that were delivered all the same.
+    /// Events that were delivered although an earlier one failed.
     pub(super) delivered_ahead: BTreeSet<u64>,
-    /// Events that the target refused.
     pub(super) rejections: RejectedEvents,
     backoff: Duration,
     retry_at: Instant,
@@ -54,7 +52,7 @@ impl BacklogState {
         }
     }
 
-    /// Somebody else may have moved it.
+    /// Takes note of progress made by another gateway.
     pub(super) fn observe(&mut self, backlog: &Backlog, now: Instant) {
         if !self.is_running && backlog.delivered_below > self.delivered_below {
             (self.delivered_below, self.since, self.is_owner) = (backlog.delivered_below, now, false);
@@ -63,7 +61,7 @@ impl BacklogState {
         }
     }
 
-    /// This gateway has worked on it.
+    /// Records the result of this gateway's delivery attempt.
     pub(super) fn record_attempt(&mut self, delivered_below: u64, has_failed: bool, now: Instant) {
         self.is_running = false;
         if delivered_below > self.delivered_below {

@@ -1,9 +1,8 @@
-//! Delivers events out of the outboxes of the index groups: each at least once, and those of a key in order.
+//! Delivers events from the index groups' outboxes: each at least once, and in order per key.
 //!
-//! An outbox has a *backlog* for each target, so one that is away holds back its own events alone. The gateways that live deal the backlogs out among
-//! them. Two can work on one for a while, when a gateway is slow or comes back: then events come twice, and still in order from each.
+//! An outbox has one *backlog* per target, so an unavailable target delays only its own events. Backlogs are distributed among the live gateways. Two gateways may briefly work on the same one, if a gateway is slow or restarts; events are then duplicated, but each gateway still sends them in order.
 //!
-//! Nothing is asked as long as no bucket has a notification configuration, but for a look every minute.
+//! While no bucket has a notification configuration, the outboxes are polled only once a minute.
 
 mod backlog;
 mod record;
@@ -30,22 +29,22 @@ use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{Instant, sleep};
 use xxhash_rust::xxh3::xxh3_64;
 
-/// The pause between two looks at the outboxes, while buckets have notification configurations.
+/// Interval between polls of the outboxes while any bucket has a notification configuration.
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
-/// And while none has.
+/// Interval between polls while no bucket has one.
 const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(60);
-/// Changes of buckets are noticed within this, and only looked up in what is cached.
+/// Interval between checks of the cached bucket configuration.
 const CONFIG_POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Who lives is asked so often, while something waits.
+/// How long the list of live gateways is cached.
 const LIVE_GATEWAYS_TTL: Duration = Duration::from_secs(10);
-/// A gateway that was silent for so long is not counted on.
+/// A gateway that has been silent for this long is considered dead.
 const LIVENESS_TIMEOUT: Duration = Duration::from_secs(45);
-/// Events that are read at once.
+/// Number of events read at once.
 const PAGE_SIZE: u32 = 500;
-/// Messages that a target gets at once out of one backlog, of different keys.
+/// Maximum number of concurrent messages per backlog. Events for the same key use the same lane.
 const LANES: usize = 16;
 
-/// Delivers events for as long as it is held.
+/// Delivers events until dropped.
 pub struct EventDelivery(JoinHandle<()>);
 
 impl Drop for EventDelivery {
@@ -55,7 +54,7 @@ impl Drop for EventDelivery {
 }
 
 impl Gateway {
-    /// Delivers events from now on, together with the other gateways of the cluster.
+    /// Starts delivering events, in cooperation with the cluster's other gateways.
     pub fn deliver_events(&self) -> EventDelivery {
         let delivery = Delivery {
             gateway: self.clone(),
@@ -67,30 +66,29 @@ impl Gateway {
     }
 }
 
-/// A backlog: that of a target in a group.
+/// Identifies a backlog by its group and target.
 type BacklogId = (MetaGroupId, String);
 
 struct Delivery {
     gateway: Gateway,
-    /// Of the backlogs in which something waits.
+    /// State of the non-empty backlogs.
     backlogs: HashMap<BacklogId, BacklogState>,
-    /// Pages that are being delivered, one of a backlog at most.
+    /// Page deliveries in progress, at most one per backlog.
     jobs: JoinSet<(BacklogId, PageOutcome)>,
-    /// The leases of the gateways that live, and when they were asked for.
+    /// When the list was fetched, and the leases of the live gateways.
     live_gateways: (Option<Instant>, Vec<LeaseId>),
 }
 
-/// What came of a page.
+/// Result of delivering one page.
 struct PageOutcome {
     /// All events below this number are delivered.
     below: u64,
-    /// Those of later ones that are, too.
+    /// Later events that were also delivered.
     delivered_ahead: BTreeSet<u64>,
-    /// What is known of those that the target refuses.
     rejections: RejectedEvents,
-    /// Why one was not.
+    /// Whether any event remains undelivered because of an error.
     failed: bool,
-    /// Whether there was a full page.
+    /// Whether the page was full.
     is_full: bool,
 }
 
@@ -105,7 +103,7 @@ impl Delivery {
             while Instant::now() < next {
                 tokio::select! {
                     Some(done) = self.jobs.join_next() => {
-                        // There may be more of a full page.
+                        // After a full page, poll again immediately.
                         if self.record_outcome(done.ok()) { break }
                     }
                     () = sleep(CONFIG_POLL_INTERVAL.scaled().min(next - Instant::now())) => {
@@ -116,16 +114,16 @@ impl Delivery {
         }
     }
 
-    /// Whether there can be events.
+    /// Whether any events can be pending.
     fn has_notification_rules(&self) -> bool {
         let config = self.gateway.metadata().config();
         !self.backlogs.is_empty() || !config.buckets_with(DOCUMENT).is_empty()
     }
 
-    /// Notes what came of a page; says whether there may be another at once.
+    /// Records the result of a page. Returns whether the next page can be delivered immediately.
     fn record_outcome(&mut self, done: Option<(BacklogId, PageOutcome)>) -> bool {
         let Some((name, delivered)) = done else {
-            // It panicked, and nobody knows of which backlog it was.
+            // The job panicked, and its backlog is unknown, so reset all of them.
             self.backlogs.clear();
             return false;
         };
@@ -183,7 +181,7 @@ impl Delivery {
         Ok(())
     }
 
-    /// Begins to deliver a page of a backlog, if it is this gateway's turn.
+    /// Starts delivering a page of a backlog, if it is this gateway's turn.
     fn start_delivery(&mut self, name: BacklogId, backlog: Backlog) {
         let now = Instant::now();
         let state = self.backlogs.entry(name.clone()).or_insert_with(|| BacklogState::new(&backlog, now));
@@ -220,7 +218,7 @@ impl Delivery {
     }
 }
 
-/// Which of the living gateways this is for a backlog; the first one delivers it.
+/// Returns this gateway's rank for a backlog, by rendezvous hashing over the live gateways. Rank 0 is the primary.
 fn rank(live_gateways: &[LeaseId], own_lease: LeaseId, (group, target): &BacklogId) -> u32 {
     let weight = |lease: LeaseId| xxh3_64(format!("{} {} {target}", lease.0, group.0).as_bytes());
     let before =
@@ -253,20 +251,20 @@ async fn page(
     }
 }
 
-/// Works on one page of a backlog.
+/// Delivers one page of a backlog.
 struct Worker<'a> {
     gateway: &'a Gateway,
     group: MetaGroupId,
     target: &'a str,
 }
 
-/// What came of the events of one lane.
+/// Results for the events of one lane.
 #[derive(Default)]
 struct LaneOutcome {
     accepted: Vec<u64>,
-    /// The target does not want these.
+    /// Events that the target rejected.
     rejected: Vec<u64>,
-    /// Why these were not taken: what is refused, and the last one.
+    /// Errors of the rejected events, and of the failure that stopped the lane.
     failed: Vec<(u64, SendError)>,
 }
 
@@ -312,7 +310,7 @@ impl Worker<'_> {
         Ok(PageOutcome { below, delivered_ahead, rejections, failed: undelivered.is_some(), is_full })
     }
 
-    /// Sends events one after the other, until one fails.
+    /// Sends events in order until one fails, skipping over rejected events that are overdue.
     async fn send(&self, events: Vec<&Event>, rejections: &RejectedEvents) -> LaneOutcome {
         let (targets, counters): (&EventTargets, &Arc<Counters>) =
             (&self.gateway.shared.events, &self.gateway.shared.counters);
@@ -338,7 +336,7 @@ impl Worker<'_> {
         sent
     }
 
-    /// Drops events for a target that is gone.
+    /// Drops a page of events whose target no longer exists.
     async fn abandon(&self, backlog: &Backlog) -> Result<PageOutcome, MetadataError> {
         let EventPage { events, .. } =
             page(self.gateway.metadata(), self.group, self.target, PAGE_SIZE).await?;

@@ -1,4 +1,4 @@
-//! An event as S3 tells it: <https://docs.aws.amazon.com/AmazonS3/latest/userguide/notification-content-structure.html>.
+//! Formats an event as an S3 notification: <https://docs.aws.amazon.com/AmazonS3/latest/userguide/notification-content-structure.html>.
 
 use bytes::Bytes;
 use serde_json::{Map, Value, json};
@@ -6,7 +6,7 @@ use tenfour_metadata_client::api::index::{Event, EventKind};
 use tenfour_ops::dates::iso_date;
 use tenfour_ops::notification;
 
-/// One message. Its `sequencer` tells which of two events of one key came later: the greater, as text.
+/// Builds the message for one event. Of two events for the same key, the later has the lexicographically greater `sequencer`.
 pub(super) fn message(event: &Event, region: &str) -> Bytes {
     let details = &event.notification;
     let name = notification::name(details.kind).trim_start_matches("s3:");
@@ -49,7 +49,7 @@ pub(super) fn message(event: &Event, region: &str) -> Bytes {
     json!({ "Records": [record] }).to_string().into()
 }
 
-/// Whether the version is still there afterwards.
+/// Whether the version still exists after the event.
 const fn object_remains(kind: EventKind) -> bool {
     matches!(
         kind,
@@ -63,7 +63,7 @@ const fn object_remains(kind: EventKind) -> bool {
     )
 }
 
-/// Kinds that came later have a later version.
+/// Returns the `eventVersion`, which is higher for event kinds that S3 added later.
 const fn version(kind: EventKind) -> &'static str {
     match kind {
         EventKind::Expired
@@ -75,7 +75,7 @@ const fn version(kind: EventKind) -> &'static str {
     }
 }
 
-/// As in a form, but for slashes.
+/// Form-encodes a key, but leaves slashes unescaped.
 fn encode(key: &str) -> String {
     form_urlencoded::byte_serialize(key.as_bytes()).collect::<String>().replace("%2F", "/")
 }

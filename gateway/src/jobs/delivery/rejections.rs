@@ -1,35 +1,34 @@
-//! Events that their target refuses although it takes others: they are dropped after a while, since they would hold back what comes after them for ever.
+//! Tracks events that a target rejects while it accepts others. They are eventually dropped, because they would otherwise block later events forever.
 //!
-//! Whether it takes others is seen and not guessed from a status: a target with a wrong token or address refuses everything, and then everything
-//! waits until somebody has mended that. Where only events behind a refused one are left, these are tried past it, one more each time.
+//! Whether the target accepts others is observed, not inferred from the status. A target with a wrong token or address rejects everything, in which case all events wait until it is fixed. If only events behind a rejected one remain, they are tried out of order, one more on each attempt.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tenfour_types::Scaled as _;
 use tokio::time::Instant;
 
-/// An event is dropped when it was refused so often, and for so long.
+/// An event is dropped only after this many rejections, spanning at least the following duration.
 const ATTEMPTS_BEFORE_DROP: u32 = 5;
 const REJECTED_DURATION_BEFORE_DROP: Duration = Duration::from_secs(60);
 
-/// What is known of a backlog's events that were refused.
+/// The rejected events of one backlog.
 #[derive(Default)]
 pub(super) struct RejectedEvents {
-    /// By their numbers.
+    /// Keyed by event number.
     waiting: BTreeMap<u64, Rejection>,
-    /// Those that were given up, until the group has forgotten them.
+    /// Dropped events that have not yet been removed from the backlog.
     dropped: BTreeSet<u64>,
 }
 
 struct Rejection {
     attempts: u32,
     since: Instant,
-    /// The target has taken another event since.
+    /// Whether the target has accepted another event since the first rejection.
     accepts_others: bool,
 }
 
 impl RejectedEvents {
-    /// Whether events behind this one, which is refused again, may be tried before it is taken.
+    /// Whether this event has been rejected for long enough that later events may be tried ahead of it.
     pub(super) fn is_overdue(&self, number: u64, now: Instant) -> bool {
         let is_overdue = |rejection: &Rejection| {
             rejection.attempts + 1 >= ATTEMPTS_BEFORE_DROP
@@ -38,11 +37,11 @@ impl RejectedEvents {
         self.waiting.get(&number).is_some_and(is_overdue)
     }
 
-    /// Notes which events were refused, and whether others were taken; says which of them are given up.
+    /// Records which events were rejected, and whether any others were accepted. Returns the events to drop.
     pub(super) fn record(&mut self, rejected: &[u64], any_accepted: bool, now: Instant) -> Vec<u64> {
         let overdue: Vec<u64> =
             rejected.iter().copied().filter(|number| self.is_overdue(*number, now)).collect();
-        // What is refused for the first time may have come after the last one that was taken.
+        // Update only earlier rejections: a first rejection may have come after the last accepted event.
         self.waiting.values_mut().for_each(|rejection| rejection.accepts_others |= any_accepted);
         for number in rejected {
             let new = Rejection { attempts: 0, since: now, accepts_others: false };
@@ -58,12 +57,12 @@ impl RejectedEvents {
         to_drop
     }
 
-    /// Those below this number that were given up.
+    /// Returns the dropped events below this number.
     pub(super) fn dropped_below(&self, below: u64) -> Vec<u64> {
         self.dropped.range(..below).copied().collect()
     }
 
-    /// What is below this number is settled.
+    /// Forgets all events below this number.
     pub(super) fn trim_below(&mut self, below: u64) {
         self.waiting = self.waiting.split_off(&below);
         self.dropped = self.dropped.split_off(&below);

@@ -1,4 +1,4 @@
-//! Removes what has expired, if it still is that.
+//! Removes expired versions and uploads, on condition that they have not changed since the scan.
 
 use super::{LifecycleScanner, RoundError};
 use crate::commit::CommitError;
@@ -13,7 +13,7 @@ use tenfour_ops::transfer::{AccessError, Authorise, OpenBucket};
 use tenfour_types::bugs::{Bug, is_planted};
 use tenfour_types::{Attributes, ObjectKey, VersionRef};
 
-/// A bucket with its rules. Nothing is removed by them any more once it was acknowledged that they have changed.
+/// A bucket and a snapshot of its rules. Once a change to the rules is acknowledged, removals based on this snapshot are rejected.
 pub(super) struct BucketWithRules {
     pub(super) bucket: Bucket,
     pub(super) settings: Arc<BucketSettings>,
@@ -31,7 +31,7 @@ impl Authorise for BucketWithRules {
     }
 }
 
-/// Something to be removed.
+/// An expired version or upload.
 pub(super) enum Removal {
     Version(Expired),
     Upload(UploadView),
@@ -47,7 +47,7 @@ impl Removal {
         }
     }
 
-    /// What counts it.
+    /// Returns the counter for this kind of removal.
     fn counter<'a>(&self, counters: &'a Counters) -> &'a AtomicU64 {
         match self {
             Self::Version(Expired::Object(_)) => &counters.lifecycle_objects,
@@ -72,9 +72,9 @@ impl Removal {
         };
         let is_unconditional = is_object && is_planted(Bug::ExpireByName);
         let object = if is_unconditional { Precondition::None } else { Precondition::Version(entry.version) };
-        // Without its tags it may be an object that no rule is for.
+        // Make the removal conditional on the tags, since with other tags no rule might apply.
         let tags = rules.uses_tags().then(|| entry.attributes.tags.clone());
-        // Whether it leaves a marker is for the group to say; the bucket's rules know the two apart.
+        // The group decides whether a delete marker is created, but notification rules distinguish the two event kinds.
         let leaves_marker = is_object && bucket.has_versions();
         let kind = if leaves_marker { EventKind::ExpiredMarkerCreated } else { EventKind::Expired };
         let notice = bucket.notification(kind, &key, now_ms);
@@ -98,7 +98,7 @@ impl Removal {
 }
 
 impl LifecycleScanner {
-    /// Removes it, and says whether it was still there as it had expired.
+    /// Commits a removal. Returns false if the entry had changed or could not be removed.
     pub(super) async fn remove(
         &self,
         target: &BucketWithRules,
@@ -113,7 +113,7 @@ impl LifecycleScanner {
                 tenfour_ops::counters::count(removal.counter(self.gateway.counters()));
                 Ok(true)
             }
-            // It was replaced meanwhile, or it is locked, or its bucket is being removed.
+            // The entry was replaced or is locked, or its bucket is being deleted.
             Err(CommitError::Rejected(rejection)) => {
                 tracing::debug!(key = key.as_str(), refusal = %rejection, "removal of an expired entry was rejected");
                 Ok(false)

@@ -1,6 +1,6 @@
-//! One round over the rows of an index group: bucket by bucket, and page by page.
+//! One lifecycle round over an index group, bucket by bucket and page by page.
 //!
-//! After each page it rests for many times as long as the group took for it, so that a group which is busy is asked less.
+//! After each page, the scan pauses for a multiple of the time that the page took, so it puts less load on a busy group.
 
 use super::removal::{BucketWithRules, Removal};
 use super::{LifecycleScanner, RoundError};
@@ -17,21 +17,21 @@ use tenfour_types::{
 };
 use tokio::time::{Instant, sleep};
 
-/// The rest after a page, in multiples of the time that the group took to read it; and after removals, of theirs.
+/// Pause after a page, as a multiple of its query time. `REMOVAL_PAUSE_FACTOR` does the same for removals.
 const PAGE_PAUSE_FACTOR: u32 = 9;
 const REMOVAL_PAUSE_FACTOR: u32 = 1;
-/// Longest rest.
+/// Maximum pause between pages.
 const PAUSE_MAX: Duration = Duration::from_secs(10);
-/// Removals that are on their way at once: metadata batches what arrives together.
+/// Maximum number of concurrent removals. The metadata service batches commands that arrive together.
 const CONCURRENT_REMOVALS_MAX: usize = 16;
-/// How far the round is, is noted so often, or so many times a day.
+/// Interval between progress checkpoints. With a shortened lifecycle day, `CHECKPOINTS_PER_DAY` applies instead.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(10);
 const CHECKPOINTS_PER_DAY: u32 = 20;
 
 pub(super) struct Round<'a> {
     scanner: &'a LifecycleScanner,
     group: MetaGroupId,
-    /// Whether the group is this gateway's part; else it stands in.
+    /// Whether the group is assigned to this gateway; false if it took over a stalled round.
     is_assigned: bool,
     now_ms: u64,
     progress: LifecycleRound,
@@ -39,7 +39,7 @@ pub(super) struct Round<'a> {
 }
 
 impl<'a> Round<'a> {
-    /// Goes on where `progress` is.
+    /// Creates a round that resumes from `progress`.
     pub(super) fn new(
         scanner: &'a LifecycleScanner,
         group: MetaGroupId,
@@ -50,12 +50,12 @@ impl<'a> Round<'a> {
         Self { scanner, group, is_assigned, now_ms, progress, last_checkpoint: Instant::now() }
     }
 
-    /// To its end, unless something is in the way.
+    /// Runs the round to completion, or until an error occurs.
     pub(super) async fn run(mut self) -> Result<(), RoundError> {
         while let Some(target) = self.scanner.next_bucket_with_rules(self.progress.bucket) {
             match self.scan_bucket(&target).await {
                 Ok(()) => self.start_bucket(BucketId(target.bucket.id.0.saturating_add(1))),
-                // By the new ones, from there on.
+                // Continue from the current position with the new rules.
                 Err(RoundError::RulesChanged) => {}
                 Err(error) => {
                     self.checkpoint().await?;
@@ -131,7 +131,7 @@ impl<'a> Round<'a> {
             }
             let removals = expired.into_iter().flatten().map(Removal::Version).collect();
             self.remove(target, removals, rows, elapsed).await?;
-            // Of the last key there may be more versions.
+            // Record only completed keys, since the last key may have more versions.
             if let Some(key) = last_complete_key.and_then(|key| ObjectKey::new(&key).ok()) {
                 self.progress.after = Some(key);
             }
@@ -166,14 +166,14 @@ impl<'a> Round<'a> {
         }
     }
 
-    /// The answer, and how long the group took for it.
+    /// Runs a query, and returns the response with its latency.
     async fn timed_query(&self, query: IndexQuery) -> Result<(IndexResponse, Duration), RoundError> {
         let started = Instant::now();
         let response = self.scanner.gateway.metadata().query(self.group, query).await?;
         Ok((response.response, started.elapsed()))
     }
 
-    /// Removes what has expired of a page with so many rows, and rests.
+    /// Commits the removals from a page of `rows` rows, and then pauses.
     async fn remove(
         &mut self,
         target: &BucketWithRules,
@@ -195,7 +195,7 @@ impl<'a> Round<'a> {
         Ok(())
     }
 
-    /// From time to time: notes how far it is, and asks what time it is, and whether the group is still this gateway's part.
+    /// Periodically saves the progress, refreshes cluster time, and checks that the group is still assigned to this gateway.
     async fn checkpoint_if_due(&mut self) -> Result<(), RoundError> {
         if self.last_checkpoint.elapsed()
             < CHECKPOINT_INTERVAL.scaled().min(self.scanner.day / CHECKPOINTS_PER_DAY)

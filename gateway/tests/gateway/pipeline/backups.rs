@@ -1,4 +1,4 @@
-//! Backups of the metadata, and what they hold.
+//! Tests of metadata backups, and of the data that they keep from being collected.
 
 use crate::support::harness::{Cluster, pattern, put};
 use std::time::{Duration, Instant};
@@ -15,7 +15,7 @@ async fn data_in_newest_backup_is_retained_until_next_backup() {
 
     let gateway = cluster.gateway().await;
     put(&gateway, "b", pattern(3, 200_000)).await.unwrap();
-    // Its watermarks come every second.
+    // The gateway publishes its watermark every second.
     sleep(Duration::from_secs(3)).await;
     put(&gateway, "c", pattern(4, 200_000)).await.unwrap();
     assert_eq!(cluster.stripes().await.len(), 4, "data replaced after the backup should be retained");

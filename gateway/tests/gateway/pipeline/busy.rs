@@ -1,4 +1,4 @@
-//! Nodes that are connected and give nothing, because they are busy or silent: stand-ins that count what they are asked.
+//! Tests reads from nodes that are connected but busy or silent, using mock nodes that count fetches.
 
 use crate::support::harness::{Cluster, assert_same, key, pattern, put};
 use bytes::Bytes;
@@ -12,16 +12,16 @@ use tenfour_types::{Epoch, Scaled as _, Wire as _};
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::sleep;
 
-/// What a stand-in does with who wants a shard.
+/// How a mock node handles a fetch.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Behaviour {
-    /// Asks it to come back.
+    /// Rejects it as overloaded.
     Busy,
-    /// Says nothing, though it lives.
+    /// Never responds, but stays connected.
     Silent,
 }
 
-/// It listens where a node was.
+/// A mock that listens on a stopped node's socket.
 struct MockNode {
     task: JoinHandle<()>,
     socket: PathBuf,
@@ -32,7 +32,7 @@ impl MockNode {
     async fn start(cluster: &Cluster, id: u32, behaviour: Behaviour) -> Self {
         let domain = Domain::open(DomainConfig::new(Provider::Shm, "stand-in", key(), 1 << 20)).unwrap();
         let socket = cluster.socket(id);
-        // Who listened there may not have let go of it yet.
+        // The previous listener may not have removed its socket yet.
         let _ = std::fs::remove_file(&socket);
         let mut listener = domain.listen(&Endpoint::Shm(socket.clone())).await.unwrap();
         let fetch_count = Arc::<AtomicUsize>::default();
@@ -49,7 +49,6 @@ impl MockNode {
         Self { task, socket, fetch_count }
     }
 
-    /// For a shard, so many times.
     fn fetch_count(&self) -> usize {
         self.fetch_count.load(Ordering::Relaxed)
     }
@@ -57,7 +56,7 @@ impl MockNode {
     async fn stop(self) {
         self.task.abort();
         let _ = self.task.await;
-        // The listener takes it away, if it has come to that.
+        // The listener may already have removed the socket.
         let _ = std::fs::remove_file(self.socket);
     }
 }
@@ -94,7 +93,7 @@ async fn busy_nodes_are_retried_with_backoff_while_waiting_for_late_shards() {
     let pause = Duration::from_millis(320).scaled();
     let mut cluster = Cluster::start(14, 1).await;
     let mut config = cluster.gateway_config();
-    // The silent ones are waited for on any machine.
+    // Long enough that the read outlasts the silent nodes on any machine.
     config.read_deadline = Duration::from_secs(300);
     let gateway = cluster.gateway_with(config).await;
     let body = pattern(1, 10 << 20);
@@ -111,7 +110,7 @@ async fn busy_nodes_are_retried_with_backoff_while_waiting_for_late_shards() {
     }
     let started = Instant::now();
     let reading = tokio::spawn(async move { assert_same(&gateway, "object", &body).await });
-    // Six nodes have their shards: the read can do nothing without one kind of the others.
+    // Only six nodes can supply shards, so the read needs either the busy or the silent ones.
     while busy.iter().any(|node| node.fetch_count() < 6) {
         assert!(
             !reading.is_finished() && started.elapsed() < Duration::from_secs(120),
@@ -122,7 +121,7 @@ async fn busy_nodes_are_retried_with_backoff_while_waiting_for_late_shards() {
     let max_fetches = busy.iter().map(MockNode::fetch_count).max().unwrap();
     let pauses = started.elapsed().as_millis() / pause.as_millis();
     assert!(max_fetches as u128 <= pauses + 5, "{max_fetches} fetches in {pauses} backoff intervals");
-    // They can be read from again; the others never answer.
+    // Replace the busy mocks with the real nodes; the silent ones never respond.
     for (id, node) in (0..).zip(busy) {
         node.stop().await;
         cluster.start_node(id).await;

@@ -1,4 +1,4 @@
-//! What the gateway keeps in memory: the bytes of a version, never of a key.
+//! Tests of the gateway's read cache, which is keyed by version and never by object key.
 
 use crate::support::harness::{Cluster, Root, assert_same, object, pattern, put, read};
 use std::sync::Arc;
@@ -23,7 +23,7 @@ async fn a_version_that_was_replaced_is_never_read_from_the_cache() {
     let (one, other) = (caching_gateway(&cluster).await, caching_gateway(&cluster).await);
     let key = ObjectKey::new("hot").unwrap();
     for seed in 0..12 {
-        // Of the same length each time, and replaced through the gateway that has it in its cache, or the other.
+        // Keep the length constant, and alternate the gateway through which the object is replaced.
         let writer = if seed % 2 == 0 { &one } else { &other };
         let body = pattern(seed, 5000);
         put(writer, "hot", body.clone()).await.unwrap();
@@ -60,7 +60,7 @@ async fn cache_hit_needs_no_node_and_is_reported() {
         .try_update(&Root, object("large"), &mut crate::support::harness::Body::new(large.clone()))
         .await
         .unwrap();
-    // Over the seam of its two stripes.
+    // A range across the boundary of its two stripes.
     let boundary = (10 << 20) - 5000..(10 << 20) + 7000;
     let requested = ReadRange::From(boundary.start as u64, Some(boundary.end as u64));
     for _ in 0..2 {
@@ -119,7 +119,7 @@ async fn concurrent_readers_share_work_and_never_see_old_version() {
     let shared =
         [&counters.shared_lookups, &counters.shared_reads].map(|count| count.load(Ordering::Relaxed));
     assert!(shared.iter().all(|count| *count > 0), "{shared:?} of {} were shared", 10 * READERS);
-    // What the nodes have yet to answer holds its memory so long.
+    // Outstanding fetches hold their memory until the nodes respond.
     let until = Instant::now() + Duration::from_secs(20);
     while gateway.free_bytes() < free {
         assert!(Instant::now() < until, "only {} of {free} bytes are free again", gateway.free_bytes());

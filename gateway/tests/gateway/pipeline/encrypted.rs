@@ -1,4 +1,4 @@
-//! Objects that are encrypted on their way into stripes: what is read is what was stored, and nobody but the gateway has seen it.
+//! Tests of encrypted objects in the PUT and GET pipelines: data round-trips, and only the gateway sees the plaintext.
 
 use crate::support::harness::{Body, Cluster, Root, pattern, put, round_trip};
 use futures::future::join_all;
@@ -19,10 +19,10 @@ use tenfour_types::{
 };
 
 const MIB: usize = 1 << 20;
-/// The object's bytes in a full stripe.
+/// Plaintext bytes in a full stripe.
 const STRIPE_BYTES: usize = STRIPE_DATA_BYTES_MAX / (64 << 10) * PLAIN_BYTES;
 
-/// A client whose bytes are to be encrypted, and where nodes can look.
+/// A body to encrypt, its data key, and the address range of the memory that nodes can access.
 struct EncryptedBody(Body, DataKey, Range<usize>);
 
 #[async_trait::async_trait]
@@ -108,7 +108,7 @@ impl Upload {
     }
 }
 
-/// Stores an object in these parts.
+/// Stores an object with the given parts.
 async fn store(gateway: &Gateway, key: &str, data_key: &DataKey, bodies: &[Vec<u8>]) {
     let upload = Upload::begin(gateway, key, data_key).await;
     let mut parts = Vec::new();
@@ -160,7 +160,7 @@ async fn all_sizes_and_boundary_ranges_read_back() {
     assert_eq!(live, sizes.iter().sum::<usize>(), "extents should count plaintext bytes");
     assert!(rows.iter().all(|row| row.data_bytes as usize == stored_bytes(row.live_bytes as usize)));
     assert!(rows.iter().any(|row| row.data_bytes as usize == STRIPE_DATA_BYTES_MAX));
-    // With a shard of each stripe computed from others, too.
+    // Repeat with four nodes down, so that shards must be reconstructed.
     for is_degraded in [false, true] {
         for bytes in &sizes {
             let (key, body) = (bytes.to_string(), pattern(*bytes as u64, *bytes));
@@ -194,7 +194,7 @@ async fn parts_share_one_key_and_can_be_read_and_reuploaded() {
     let data_key = DataKey::random();
     let bodies = [pattern(1, 6 * MIB), pattern(2, 11 * MIB + 1), pattern(3, 70)];
     let upload = Upload::begin(&gateway, "object", &data_key).await;
-    // What is replaced has other bytes in another stripe.
+    // This part is replaced below, by other data in another stripe.
     upload.part(1, Body::new(pattern(9, 6 * MIB))).await.unwrap();
     let mut parts = Vec::new();
     for (number, body) in (1..).zip(&bodies) {
@@ -265,7 +265,7 @@ async fn small_objects_of_different_keys_share_stripes_with_plain_ones() {
     }
 }
 
-/// Where it lies on the nodes' disks.
+/// Counts the occurrences of `text` on the nodes' disks.
 fn count_on_disk(cluster: &Cluster, text: &[u8]) -> usize {
     let mut found = 0;
     for disk in cluster.disks.values() {

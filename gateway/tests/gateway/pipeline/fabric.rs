@@ -1,4 +1,4 @@
-//! Which transport a gateway uses to each node: the best that can be had, told honestly, and the one that was named or none.
+//! Tests of transport selection: a gateway uses the best available transport to each node, reports it accurately, and never replaces an explicitly configured one.
 
 use crate::support::harness::{Cluster, Root, assert_same, pattern, put};
 use std::time::{Duration, Instant};
@@ -9,7 +9,7 @@ use tenfour_types::ObjectKey;
 
 const BODY_BYTES: usize = 3 << 20;
 
-/// What the shards of a PUT and of a GET went by.
+/// Returns the transports that carried the shards of a PUT and of a GET.
 async fn transports(gateway: &Gateway, key: &str) -> (String, String) {
     let body = pattern(7, BODY_BYTES);
     let stored = put(gateway, key, body.clone()).await.unwrap();
@@ -32,9 +32,9 @@ async fn each_node_uses_best_available_transport() {
     let cluster = Cluster::start_hybrid(14, |id, mut endpoints| {
         let path = endpoints[0].split_once(":/").unwrap().1.to_owned();
         match id {
-            // A socket of another host: it is there, by accident, and is not tried.
+            // A socket of another host, whose path happens to exist here, must not be tried.
             0 => endpoints[0] = format!("shm@0123456789abcdef:/{path}"),
-            // The socket of another node: it is tried, and the node there says that it is not the one.
+            // Another node's socket is tried, but that node turns out to have the wrong id.
             1 => endpoints[0] = endpoints[0].replace("node-1.sock", "node-2.sock"),
             _ => {}
         }
@@ -54,7 +54,7 @@ async fn each_node_uses_best_available_transport() {
 
     let tcp = start(&cluster, Fabric::Only(Provider::Tcp)).await.unwrap();
     assert_eq!(transports(&tcp, "tcp").await, ("tcp".to_owned(), "tcp".to_owned()));
-    // Two nodes cannot be reached by shared memory: they are absent for who named it, not reached by other ways.
+    // Two nodes are unreachable over shared memory. With an explicit transport they count as down, with no fallback.
     let shm = start(&cluster, Fabric::Only(Provider::Shm)).await.unwrap();
     assert_eq!(shm.connected_nodes(), 12);
     for gateway in [auto, tcp, shm] {
@@ -74,7 +74,7 @@ async fn recovered_better_transport_is_used_again() {
     std::fs::rename(&hidden, cluster.socket(5)).unwrap();
     let end = Instant::now() + Duration::from_secs(20);
     let mut number = 0;
-    // Nothing fails while the connection is replaced.
+    // No request fails while the connection is replaced.
     while transports(&gateway, &format!("meanwhile-{number}")).await != ("shm".to_owned(), "shm".to_owned()) {
         assert!(Instant::now() < end, "the node is still reached over TCP");
         number += 1;

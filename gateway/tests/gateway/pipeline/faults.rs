@@ -1,4 +1,4 @@
-//! While nodes are dead, slow, full or lie.
+//! Tests of the pipelines while nodes are dead, slow, full or return corrupt data.
 
 use crate::support::harness::{Body, Cluster, Root, assert_same, object, pattern, put, read, round_trip};
 use futures::FutureExt as _;
@@ -54,11 +54,11 @@ async fn with_four_nodes_dead_everything_is_read_and_written_at_full_width() {
     let new: Vec<_> = rows.iter().zip(&intact).filter(|(row, _)| !row.overrides.is_empty()).collect();
     assert_eq!(new.len(), 1 + 1 + 2);
     assert!(new.iter().all(|(row, intact)| row.overrides.len() == 4 && **intact == 14), "{intact:?}");
-    // A fifth one: what has a shard on it cannot all be read any more, and says so.
+    // With a fifth node down, the object is unreadable, and the read fails cleanly.
     cluster.stop_node(5).await;
     let rejected = read(&gateway, "object-1048576", ReadRange::All).await;
     assert!(matches!(rejected, Err(ReadError::Unavailable(_))), "{:?}", rejected.map(|bytes| bytes.len()));
-    // They return.
+    // Restart the nodes.
     for id in [0, 3, 5, 7, 13] {
         cluster.start_node(id).await;
     }
@@ -74,7 +74,7 @@ async fn with_four_nodes_dead_everything_is_read_and_written_at_full_width() {
     assert_eq!(gateway.counters().reconstructions.load(Ordering::Relaxed), reconstructions);
 }
 
-/// A fault that passed: their disks hold all that they held, and nobody else does.
+/// After a transient fault, the poisoned disks still hold their shards, and there are no other copies.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn poisoned_disks_are_read_when_too_many_to_avoid() {
     let cluster = Cluster::start(14, 1).await;
@@ -145,7 +145,7 @@ async fn slow_node_costs_one_hedge_delay() {
     let gateway = cluster.gateway_with(config).await;
     round_trip(&gateway, "warm", 1, 100_000).await;
     tokio::time::sleep(Duration::from_millis(300)).await;
-    // Far longer than 25 MiB take on a busy machine, so that waiting for it even once would tell.
+    // Much longer than a 25 MiB PUT takes on a busy machine, so that waiting for the disk even once fails the test.
     cluster.slow_disk(6, Duration::from_secs(6));
     let started = Instant::now();
     put(&gateway, "object", pattern(2, 25 * MIB)).await.unwrap();
@@ -157,7 +157,7 @@ async fn slow_node_costs_one_hedge_delay() {
     let mut moved = rows.iter().filter(|row| row.data_bytes as usize > MIB);
     assert!(moved.clone().count() == 3 && moved.all(|row| !row.overrides.is_empty()));
     assert_eq!(gateway.verify(&rows).await, vec![14; rows.len()]);
-    // It answers again, late; its staging slots come back, and it is written to as before.
+    // Once the node responds again, its staging slots are returned and it receives shards as before.
     cluster.slow_disk(6, Duration::ZERO);
     let settled = async {
         while gateway.free_credits() < 14 * 16 {
@@ -175,9 +175,9 @@ async fn slow_node_costs_one_hedge_delay() {
 async fn a_gateway_with_one_slot_at_nodes_of_two_disks_uses_both() {
     let cluster = Cluster::start_with_two_disks_each(7).await;
     let mut config = cluster.gateway_config();
-    // However slow the machine is, no slot is late.
+    // Prevent hedging, however slow the machine is.
     (config.hedge_min, config.hedge_max) = (Duration::from_secs(20), Duration::from_secs(20));
-    // The first two take all slots but those of which everybody gets one.
+    // The first two gateways take all slots except the one that each gateway is guaranteed.
     let _others = [cluster.gateway().await, cluster.gateway().await];
     let gateway = cluster.gateway_with(config).await;
     for seed in 0..4 {
@@ -198,10 +198,10 @@ async fn gateway_gets_more_slots_after_others_leave() {
     for other in others {
         other.shutdown().await;
     }
-    // It takes more than it has, or goes on with that.
+    // The gateway switches connections only if the new one has more slots.
     let most_granted = async {
         while gateway.free_credits() < 14 * usize::from(SLOTS_PER_PEER) / 2 {
-            // Nothing fails while connections are replaced.
+            // No request fails while connections are replaced.
             round_trip(&gateway, "object", 1, 100_000).await;
         }
     };
@@ -220,7 +220,7 @@ async fn hung_disk_does_not_affect_sibling_disks() {
     tokio::time::sleep(Duration::from_millis(300)).await;
     cluster.slow_disk(4, Duration::from_secs(12));
     let map = gateway.metadata().map();
-    // Whether the shard that belongs to a target is there, if there is one.
+    // Whether the shard whose home is `target` is stored there; `None` if the stripe has no such shard.
     let is_at_home = |row: &StripeRow, target| {
         let index = ShardIndex::all().find(|index| map.home(row, *index) == Some(TargetId(target)))?;
         Some(row.override_for(index).is_none())
@@ -230,7 +230,7 @@ async fn hung_disk_does_not_affect_sibling_disks() {
         put(&gateway, "object", pattern(seed, 100_000)).await.unwrap();
         seed += 1;
     }
-    // Nobody asks the node for anything, so that nobody hears of it.
+    // Send no requests for a while, so that the gateway hears nothing from the node.
     tokio::time::sleep(Duration::from_secs(1)).await;
     for seed in 0..16 {
         put(&gateway, &format!("later-{seed}"), pattern(seed, 100_001)).await.unwrap();
@@ -249,7 +249,7 @@ async fn four_hung_nodes_do_not_block_requests() {
     let gateway = cluster.gateway_with(config).await;
     round_trip(&gateway, "warm", 1, 10 * MIB).await;
     tokio::time::sleep(Duration::from_millis(300)).await;
-    // Far longer than all of it takes on a busy machine, so that waiting for one of them even once would tell.
+    // Much longer than all requests take on a busy machine, so that waiting for a hung node even once fails the test.
     let hang = Duration::from_secs(12);
     for id in [1, 4, 6, 12] {
         cluster.slow_disk(id, hang);
@@ -281,7 +281,7 @@ async fn full_disk_is_skipped_and_all_full_is_an_error() {
     let full = Faults { space_bytes: Some(0), ..Faults::default() };
     cluster.disks[&2].set_faults(full);
     let mut seed = 10;
-    // What was zeroed ahead is filled first.
+    // Preallocated space must be used up first.
     while cluster.stripes().await.iter().all(|row| row.overrides.is_empty()) {
         round_trip(&gateway, &format!("object-{seed}"), seed, 10 * MIB).await;
         seed += 1;
@@ -300,7 +300,7 @@ async fn full_disk_is_skipped_and_all_full_is_an_error() {
         assert!(seed < 120, "the cluster never filled up");
     };
     assert!(matches!(rejected, WriteError::Full(_)), "{rejected}");
-    // What was stored is still read.
+    // Existing objects are still readable.
     assert_same(&gateway, "first", &pattern(1, 100_000)).await;
 }
 
@@ -326,7 +326,7 @@ fn damage_four_disks(cluster: &Cluster) {
     for id in [1, 5, 8, 11] {
         let disk = &cluster.disks[&id];
         for name in disk.names().into_iter().filter(|name| name.contains("seg")) {
-            // A byte of every 100,000, past the head of the segment.
+            // Corrupt one byte in every 100,000, after the segment header.
             disk.damage(&name, |bytes| {
                 bytes.iter_mut().skip(8192).step_by(100_000).for_each(|byte| *byte ^= 0x40);
             });
@@ -347,7 +347,7 @@ async fn damaged_shards_are_read_around_and_counted() {
     assert!(gateway.verify(&rows).await.iter().all(|intact| *intact == 10));
 }
 
-/// The nodes do not verify what a gateway fetches, and repair it all the same.
+/// Nodes do not verify the data that a gateway fetches, but still repair damage that it reports.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn damage_found_by_reads_is_reported_and_repaired() {
     let cluster = Cluster::start(14, 1).await;
@@ -380,7 +380,7 @@ async fn damage_found_by_reads_is_reported_and_repaired() {
     let repairs: Vec<_> =
         cluster.nodes.values().map(|node| node.repair(gateway.metadata().clone())).collect();
     eventually("all are rebuilt", &|| damaged_count() == 0).await;
-    // Each is counted when it is stored.
+    // A rebuilt shard is counted when it is stored.
     let rebuilt = || -> u64 { repairs.iter().map(|repair| repair.progress().shards_rebuilt).sum() };
     eventually("each is counted", &|| rebuilt() >= bad_shards).await;
     let reconstructions = gateway.counters().reconstructions.load(Ordering::Relaxed);
@@ -399,7 +399,7 @@ async fn damaged_shards_are_read_around_for_slow_client() {
     damage_four_disks(&cluster);
     let mut reading = gateway.get(&Root, &ObjectKey::new("object").unwrap(), ReadRange::All).await.unwrap();
     let mut found = reading.body.next().await.unwrap().unwrap().to_vec();
-    // The second stripe was begun with that.
+    // That read started the prefetch of the second stripe.
     tokio::time::sleep(Duration::from_secs(4)).await;
     while let Some(bytes) = reading.body.next().await {
         found.extend_from_slice(&bytes.unwrap());
@@ -416,7 +416,7 @@ async fn cancelled_reader_does_not_consume_shared_read_deadline() {
     let (key, body) = (ObjectKey::new("object").unwrap(), pattern(1, 20 * MIB));
     put(&gateway, "object", body.clone()).await.unwrap();
     damage_four_disks(&cluster);
-    // The second stripe is on its way for a while, and so is what replaces its damaged shards.
+    // Delay the fetches of the second stripe, and of the shards that replace its damaged ones.
     let slow = Faults { read_delay: Duration::from_millis(300), ..Faults::default() };
     cluster.disks.values().for_each(|disk| disk.set_faults(slow));
     let mut other = gateway.get(&Root, &key, ReadRange::From(10 * MIB as u64, None)).await.unwrap();
@@ -441,7 +441,7 @@ async fn fetched_data_is_delivered_while_metadata_is_down() {
     let gateway = cluster.gateway_with(config).await;
     let body = pattern(1, MIB);
     put(&gateway, "object", body.clone()).await.unwrap();
-    // One extent more than a reader is told of at a time.
+    // One more extent than a single lookup returns.
     let row = cluster.stripes().await.remove(0);
     let extent = |number| Extent { stripe: row.id, offset: (number * BYTES) as u32, bytes: BYTES as u32 };
     let extents: Vec<Extent> = (0..=SEGMENTS_MAX).map(extent).collect();
@@ -516,7 +516,7 @@ async fn disconnect_before_rejection_leaves_only_garbage() {
     body.pause = Some(Duration::from_millis(1));
     let mut putting = Box::pin(gateway.try_update(&Root, object("object"), &mut body));
     assert!((&mut putting).now_or_never().is_none());
-    // It was authorised before this, so that its commit is refused.
+    // The PUT was authorised before this configuration change, so its commit is rejected.
     let name = BucketName::new("another").unwrap();
     cluster.command(ClusterCommand::CreateBucket { name, owner: "root".to_owned(), created_ms: 1 }).await;
     while commits() == before {
@@ -540,7 +540,7 @@ async fn disconnect_before_rejection_leaves_only_garbage() {
         .expect("the stripe was not marked as garbage");
 }
 
-/// Flips a bit: of one parity shard, before that is summed, and of what it rebuilds.
+/// A codec that flips a bit in one parity shard before it is checksummed, and optionally in reconstructed data.
 #[derive(Default, Debug)]
 struct FaultyCodec {
     parity: usize,
@@ -586,7 +586,7 @@ impl Codec for FaultyCodec {
     }
 }
 
-/// An object of one stripe that was stored by an erring codec, and whose first data shards are lost.
+/// Stores a one-stripe object with a faulty codec, and stops the nodes of its first `lost` data shards.
 async fn store_with_faulty_codec(
     parity: usize,
     lost: usize,
@@ -609,7 +609,7 @@ async fn store_with_faulty_codec(
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn wrong_reconstruction_is_never_sent() {
     let (_cluster, gateway, codec, body) = store_with_faulty_codec(0, 1).await;
-    // By way of another parity shard.
+    // The read succeeds by using another parity shard.
     assert_same(&gateway, "object", &body).await;
     codec.in_rebuilt.store(true, Ordering::Relaxed);
     let rejected = read(&gateway, "object", ReadRange::All).await;

@@ -1,4 +1,4 @@
-//! Disks that are full narrow what is stored, but not so far that one or two lost nodes take it with them.
+//! Tests that full disks may narrow a stripe's spread, but never so far that losing one or two nodes loses the object.
 
 use crate::support::harness::{Cluster, assert_same, pattern, put};
 use tenfour_gateway::Gateway;
@@ -7,13 +7,13 @@ use tenfour_ops::transfer::WriteError;
 
 const MIB: usize = 1 << 20;
 
-/// From now on these disks take no more than what they have prepared.
+/// Makes these disks full, apart from their preallocated space.
 fn fill(cluster: &Cluster, disks: std::ops::RangeInclusive<u32>) {
     let full = Faults { space_bytes: Some(0), ..Faults::default() };
     disks.for_each(|id| cluster.disks[&id].set_faults(full));
 }
 
-/// Stores objects until `enough` of the last one's shards are elsewhere than at home, or one is refused.
+/// Stores objects until some stripe has `displaced` shards on substitutes, or a PUT is rejected. Returns the rejection, if any.
 async fn store_until(
     cluster: &Cluster,
     gateway: &Gateway,
@@ -33,7 +33,7 @@ async fn store_until(
     panic!("the disks never filled up");
 }
 
-/// How many nodes may be lost of the stripe that survives the least.
+/// Returns the number of node losses that the weakest stripe survives.
 async fn min_node_tolerance(cluster: &Cluster) -> Option<usize> {
     let map = cluster.sync_nodes_to_map().await;
     cluster.stripes().await.iter().map(|row| map.redundancy(row).survives).min().flatten()
@@ -44,7 +44,7 @@ async fn acknowledged_objects_survive_two_nodes_despite_full_disks() {
     let cluster = Cluster::start(14, 1).await;
     let gateway = cluster.gateway_that_never_hedges().await;
     let mut stored = Vec::new();
-    // Numbered from 0: seven nodes have room.
+    // Disks 0 to 6 are full, so seven nodes have free space.
     fill(&cluster, 0..=6);
     assert!(store_until(&cluster, &gateway, &mut stored, 7).await.is_none());
     assert_eq!(min_node_tolerance(&cluster).await, Some(2));
@@ -57,7 +57,7 @@ async fn acknowledged_objects_survive_two_nodes_despite_full_disks() {
     assert!(matches!(rejected, WriteError::Full(_)), "{text}");
     assert!(text.contains("would not survive the loss of 2 nodes") && text.contains("t7 of n7"), "{text}");
     assert!(!text.contains("t9 of n9"), "{text}");
-    // Small objects and those of several stripes go the same way.
+    // Small objects and multi-stripe objects are rejected too.
     for bytes in [5000, 25 * MIB] {
         let rejected = put(&gateway, "another", pattern(1, bytes)).await;
         assert!(matches!(rejected, Err(WriteError::Full(_))), "{rejected:?}");
@@ -77,7 +77,7 @@ async fn down_nodes_do_not_cause_rejection() {
     }
     put(&gateway, "on five nodes", pattern(1, MIB)).await.unwrap();
     assert_eq!(min_node_tolerance(&cluster).await, Some(1));
-    // Five nodes survive the loss of one, and so do four.
+    // A stripe on five nodes survives one node loss, and so does one on four.
     fill(&cluster, 0..=0);
     let mut stored = Vec::new();
     assert!(store_until(&cluster, &gateway, &mut stored, 10).await.is_none());

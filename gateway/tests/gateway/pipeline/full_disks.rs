@@ -1,4 +1,4 @@
-//! In clusters with few nodes, full disks must not narrow a stripe so far that one lost disk takes it along.
+//! Tests that, in clusters with few nodes, full disks never narrow a stripe so far that one disk loss destroys it.
 
 use crate::support::harness::{Cluster, assert_same, pattern, put};
 use tenfour_gateway::Gateway;
@@ -8,7 +8,7 @@ use tenfour_placement::Tolerance;
 
 const OBJECT_BYTES: usize = 10 << 20;
 
-/// Fills a disk, then stores objects until one is rejected or two have shards that are not on their own disks.
+/// Fills a disk, and then stores objects until one is rejected or two have shards on substitutes.
 async fn fill_and_store(
     cluster: &Cluster,
     gateway: &Gateway,
@@ -30,7 +30,7 @@ async fn fill_and_store(
     panic!("no PUT was rejected");
 }
 
-/// With the first disk full, stripes keep `expected`. With the second full too they cannot, and PUTs are rejected.
+/// With the first disk full, stripes must keep the `expected` tolerance. With the second full too they cannot, so PUTs must be rejected.
 async fn keeps_tolerance_or_rejects(cluster: Cluster, full: [u32; 2], expected: Tolerance) {
     let gateway = cluster.gateway_that_never_hedges().await;
     let mut stored = 0;

@@ -1,4 +1,4 @@
-//! While everything works: sizes, ranges, memory, what is counted, what is refused.
+//! Tests of the pipelines on a healthy cluster: sizes, ranges, memory, counters and rejected requests.
 
 use crate::support::harness::{Body, Cluster, Root, assert_same, object, pattern, put, read, round_trip};
 use md5::{Digest as _, Md5};
@@ -170,7 +170,7 @@ async fn slow_reader_pins_only_its_object_for_a_limited_time() {
     };
     let limit = Duration::from_secs(60);
 
-    // In each of the metadata groups.
+    // Use enough keys to cover every metadata group.
     for seed in 0..8 {
         put(&gateway, "other", pattern(seed, 100_000)).await.unwrap();
         put(&gateway, &format!("other-{seed}"), pattern(seed, 100_000)).await.unwrap();
@@ -283,7 +283,7 @@ async fn parts_become_one_object_and_can_be_read_alone() {
 async fn requests_exceeding_memory_all_finish() {
     let cluster = Cluster::start(14, 1).await;
     let mut config = cluster.gateway_config();
-    // Room for two full stripes, beside the spares.
+    // Enough for two full stripes plus the spares.
     config.pool_bytes = 36 * MIB;
     let gateway = cluster.gateway_with(config).await;
     let requests = (0..8).map(|number| {
@@ -299,7 +299,7 @@ async fn requests_exceeding_memory_all_finish() {
 async fn slow_uploads_leave_memory_for_others_and_finish() {
     let cluster = Cluster::start(14, 1).await;
     let mut config = cluster.gateway_config();
-    // Room for two full stripes, beside the spares: the slow ones take 10 s for each.
+    // Enough for two full stripes plus the spares. A slow upload takes 10 s per stripe.
     config.pool_bytes = 36 * MIB;
     config.memory_timeout = Duration::from_secs(6);
     let gateway = cluster.gateway_with(config).await;
@@ -327,7 +327,7 @@ async fn slow_uploads_leave_memory_for_others_and_finish() {
 async fn readers_that_pause_leave_memory_for_others_and_finish() {
     let cluster = Cluster::start(14, 1).await;
     let mut config = cluster.gateway_config();
-    // Room for two full stripes, beside the spares.
+    // Enough for two full stripes plus the spares.
     config.pool_bytes = 36 * MIB;
     config.memory_timeout = Duration::from_secs(60);
     let gateway = cluster.gateway_with(config).await;
@@ -337,7 +337,7 @@ async fn readers_that_pause_leave_memory_for_others_and_finish() {
     let mut pausing = Vec::new();
     for _ in 0..5 {
         let mut reading = gateway.get(&Root, &key, ReadRange::All).await.unwrap();
-        // Held as a connection does whose client takes nothing.
+        // Hold the chunk, as the connection of a stalled client would.
         let first = reading.body.next().await.unwrap().unwrap();
         pausing.push((reading.body, first));
     }
@@ -365,13 +365,13 @@ async fn readers_that_are_slow_and_do_not_pause_leave_memory_for_others() {
     let cluster = Cluster::start(14, 1).await;
     let mut config = cluster.gateway_config();
     config.pool_bytes = 36 * MIB;
-    // In this time, the slow ones take too little of what was gathered for them to leave enough.
+    // Within this timeout, the slow readers consume too little to free enough memory on their own.
     config.memory_timeout = Duration::from_secs(30);
     let gateway = cluster.gateway_with(config).await;
     let body = pattern(1, 25 * MIB);
     put(&gateway, "object", body.clone()).await.unwrap();
     let key = ObjectKey::new("object").unwrap();
-    // Connections hold as much as they may: what comes now is copied.
+    // Reach the limit on memory lent to connections, so that further data is copied.
     let mut reading = gateway.get(&Root, &key, ReadRange::From(0, Some(10 * MIB as u64))).await.unwrap();
     let mut held = Vec::new();
     while let Some(bytes) = reading.body.next().await {
@@ -433,13 +433,13 @@ async fn fourteen_slow_nodes_are_awaited_in_parallel() {
     let cluster = Cluster::start(14, 1).await;
     let gateway = cluster.gateway().await;
     round_trip(&gateway, "warm", 1, 100_000).await;
-    // The zeroes ahead are written by then.
+    // Wait until the nodes have preallocated their segments.
     tokio::time::sleep(Duration::from_millis(300)).await;
     for id in 0..14 {
         cluster.slow_disk(id, Duration::from_millis(50));
     }
     let mut shortest = Duration::MAX;
-    // In turn they take 700 ms. Other tests may take the processors just then: one undisturbed PUT shows it.
+    // Sequential flushes would take 700 ms. Other tests may be using the CPUs, so one fast PUT is enough.
     let started = Instant::now();
     while shortest >= Duration::from_millis(350) {
         assert!(started.elapsed() < Duration::from_secs(60), "{shortest:?}");

@@ -1,4 +1,4 @@
-//! The PUT and GET pipelines against real nodes and real metadata replicas.
+//! Tests of the PUT and GET pipelines against real nodes and metadata replicas.
 
 mod backups;
 mod busy;

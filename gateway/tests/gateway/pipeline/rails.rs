@@ -1,4 +1,4 @@
-//! Nodes that are reached over two links: both are used, and each takes over from the other.
+//! Tests of nodes that are reachable over two links: both are used, and either takes over when the other fails.
 
 use crate::support::harness::{Cluster, round_trip};
 use std::net::SocketAddr;
@@ -18,13 +18,13 @@ const BODY_BYTES: usize = 3 << 20;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum State {
     Up,
-    /// Connections break, and there are no new ones.
+    /// Connections are closed, and new ones fail.
     Cut,
-    /// Nothing comes through, and nobody is told.
+    /// Traffic is dropped, and connections stay open.
     Silent,
 }
 
-/// A link to all nodes, with an address of its own for each.
+/// A link to all nodes, simulated by one proxy per node.
 struct Rail {
     address: &'static str,
     state: watch::Sender<State>,
@@ -36,7 +36,7 @@ impl Rail {
         Self { address, state: watch::Sender::new(State::Up), connections: Arc::default() }
     }
 
-    /// Where a node is reached by it.
+    /// Starts a proxy to `node` on this link, and returns its endpoint.
     fn proxy_to(&self, node: SocketAddr) -> String {
         let listener = std::net::TcpListener::bind((self.address, 0)).unwrap();
         listener.set_nonblocking(true).unwrap();
@@ -71,7 +71,7 @@ async fn relay(
         _ = state.wait_for(|state| *state != State::Up) => {}
         _ = copy_bidirectional(&mut downstream, &mut upstream) => {}
     }
-    // Both ends stay open as long as nobody is to notice.
+    // Keep both ends open for as long as the link is silent.
     let _ = state.wait_for(|state| *state != State::Silent).await;
     connections.fetch_sub(1, Ordering::Relaxed);
 }
@@ -85,7 +85,7 @@ async fn eventually(what: &str, condition: impl Fn() -> bool) {
     timeout(Duration::from_secs(90), waiting).await.unwrap_or_else(|_| panic!("never: {what}"));
 }
 
-/// Stores and reads back objects, all of which has to succeed.
+/// Stores and reads back objects in a loop. Panics if any request fails.
 async fn requests(gateway: &Gateway, client: u64, served: &AtomicUsize) {
     for round in 0_u64.. {
         round_trip(gateway, &format!("object-{client}-{}", round % 4), client << 32 | round, BODY_BYTES)
@@ -105,7 +105,7 @@ async fn assert_failover(failure: State) {
     config.fabric = Fabric::Only(Provider::Tcp);
     config.fabric_upgrade_interval = Duration::from_millis(300);
     config.node_down_after = Duration::from_secs(2);
-    // Only the gateway itself can notice in time that nothing comes any more.
+    // Make the fabric's timeout long, so that the gateway itself must detect the silence.
     config.tunables.operation_timeout = Duration::from_secs(600);
     let gateway = cluster.gateway_with(config).await;
     let connections = || rails.each_ref().map(Rail::connections);

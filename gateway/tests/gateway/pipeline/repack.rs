@@ -1,4 +1,4 @@
-//! Small objects that are stored again with others: some came alone, of others the company is gone.
+//! Tests repacking of small objects that are alone in a stripe, or whose neighbours were deleted.
 
 use crate::support::harness::{Body, Cluster, Root, assert_same, pattern, put};
 use futures::future::join_all;
@@ -18,7 +18,7 @@ use tokio::time::timeout;
 
 const IMAGE_BYTES: usize = 100 << 10;
 
-/// One round over all metadata groups; how many were stored again.
+/// Runs one repack round over all metadata groups, and returns the number of objects moved.
 async fn repack(gateway: &Gateway) -> usize {
     let mut moved = 0;
     for group in gateway.metadata().index_groups() {
@@ -36,7 +36,7 @@ async fn wait_for_stripe_count(cluster: &Cluster, stripes: usize) {
     timeout(Duration::from_secs(60), waited).await.expect("the old stripes were not released");
 }
 
-/// Shards that are asked for when all of these are read.
+/// Reads all `images`, and returns the number of shards fetched.
 async fn shards_fetched(gateway: &Gateway, images: &[(String, Vec<u8>)]) -> u64 {
     let fetched = || gateway.counters().traffic.get(Provider::Shm).fetched_shards.load(Ordering::Relaxed);
     let before = fetched();
@@ -72,12 +72,12 @@ async fn repacked_lone_objects_are_read_from_one_node() {
     assert_eq!(repack(&gateway).await, 0, "a second round should move nothing");
 }
 
-/// The administrator's wish.
+/// Returns an access request as root.
 fn root_access() -> AccessRequest {
     Requester::new("root", "secret").access_request(BucketName::new("bucket").unwrap(), None)
 }
 
-/// Stores it in plain text, or encrypted by the cluster's key.
+/// Stores an object, optionally encrypted with SSE-S3.
 async fn store(gateway: &Gateway, key: &ObjectKey, image: &[u8], is_encrypted: bool) {
     let encryption_request = is_encrypted.then_some(EncryptionRequest::S3);
     let encryption = WriteEncryption::new(gateway, &root_access(), encryption_request).await.unwrap();
@@ -103,7 +103,7 @@ async fn repacking_frees_sparse_stripes_including_encrypted() {
     let config =
         GatewayConfig { keys: KeysConfig { masters, ..KeysConfig::default() }, ..cluster.gateway_config() };
     let gateway = cluster.gateway_with(config).await;
-    // A hundred of one metadata group, ten at a time; of each ten, two stay.
+    // Store 100 objects in one metadata group, ten at a time, and keep two of every ten.
     let metadata = gateway.metadata();
     let bucket = metadata.config().buckets.values().next().unwrap().id;
     let group = metadata.index_groups()[0];
@@ -155,7 +155,7 @@ async fn unreadable_object_does_not_block_repacking() {
     for (number, (key, image)) in keys.iter().zip(&images).enumerate() {
         store(&gateway, key, image, number == 3).await;
     }
-    // This one has no master key.
+    // This gateway has no master key.
     let without_key = cluster.gateway_with(cluster.gateway_config()).await;
     assert_eq!(repack(&without_key).await, 10);
     for (key, image) in keys.iter().zip(&images) {

@@ -1,4 +1,4 @@
-//! Small objects that share stripes.
+//! Tests of small objects that share stripes.
 
 use crate::support::harness::{Body, Cluster, Root, assert_same, object, pattern, put, read};
 use bytes::Bytes;
@@ -32,12 +32,12 @@ async fn live_bytes(cluster: &Cluster) -> usize {
     cluster.stripes().await.iter().map(|row| row.live_bytes as usize).sum()
 }
 
-/// What all records take on the disks.
+/// Returns the bytes used on all disks.
 fn used_bytes(cluster: &Cluster) -> usize {
     cluster.nodes.values().flat_map(Node::targets).map(|target| target.used_bytes as usize).sum()
 }
 
-/// Shards that were asked of nodes, and their bytes.
+/// Returns the number of shards fetched from nodes, and their bytes.
 fn fetched(gateway: &Gateway) -> (u64, u64) {
     let traffic = gateway.counters().traffic.get(Provider::Shm);
     (traffic.fetched_shards.load(Ordering::Relaxed), traffic.fetched_bytes.load(Ordering::Relaxed))
@@ -72,7 +72,7 @@ async fn concurrent_objects_share_stripes_and_stay_independent() {
         let range = ReadRange::From(from as u64, Some(end as u64));
         assert!(read(&gateway, key, range).await.unwrap() == body[from..end], "{key}");
     }
-    // Without four nodes each is computed from the others' shards.
+    // With four nodes down, objects are reconstructed from the stripe's other shards.
     for id in [0, 3, 7, 13] {
         cluster.stop_node(id).await;
     }
@@ -124,7 +124,7 @@ async fn failing_or_slow_clients_do_not_block_others() {
     for key in ["refused", "cut", "wrong", "slow"] {
         assert!(matches!(read(&gateway, key, ReadRange::All).await, Err(ReadError::NoSuchKey)), "{key}");
     }
-    // Who hung up may have been committed before.
+    // The cancelled PUT may already have been committed.
     let disconnected = read(&gateway, "gone", ReadRange::All).await.map_or(0, |bytes| bytes.len());
     assert_eq!(live_bytes(&cluster).await, 40 * 4096 + disconnected);
 }
@@ -155,7 +155,7 @@ async fn packed_objects_use_little_disk_and_few_nodes() {
         "expected one block to be fetched: {before:?} {after:?}"
     );
 
-    // Their space comes back with the last one of a stripe.
+    // A stripe's space is freed when its last object is deleted.
     let (last, others) = images.split_last().unwrap();
     for (key, _) in others {
         delete(&gateway, key).await;
@@ -193,7 +193,7 @@ async fn slow_large_uploads_leave_memory_for_small_ones() {
     let cluster = Cluster::start(14, 1).await;
     let gateway = cluster.gateway().await;
     let body = Bytes::from(pattern(1, 262_144));
-    // More than all small objects together have memory for.
+    // Together these exceed the memory budget for small objects.
     let slow: Vec<_> = (0..300)
         .map(|number| {
             let (gateway, mut body) = (gateway.clone(), Body::new(body.clone()));
@@ -204,7 +204,7 @@ async fn slow_large_uploads_leave_memory_for_small_ones() {
         })
         .collect();
     tokio::time::sleep(Duration::from_millis(300)).await;
-    // Less than a request waits for memory before it is refused.
+    // Shorter than the memory timeout.
     let limit = Duration::from_secs(10);
     for bytes in [4096, 65_536, 262_144] {
         let quick = put(&gateway, "quick", pattern(2, bytes));

@@ -1,4 +1,4 @@
-//! A gateway whose view of the cluster is old.
+//! Tests of a gateway with a stale cluster map.
 
 use crate::support::harness::{Cluster, round_trip};
 use std::sync::atomic::Ordering;
@@ -8,13 +8,13 @@ use tenfour_metadata_client::api::ClusterCommand;
 use tenfour_placement::NodeState;
 use tenfour_types::{Epoch, NodeId};
 
-/// Slots go from everybody else to a node that was out, until a gateway has not heard of it.
+/// Takes a node out and brings it back, which moves slots, until `gateway` has missed the latest map.
 async fn move_unnoticed(cluster: &Cluster, gateway: &Gateway) {
     let mut newest = Epoch(0);
     for _ in 0..20 {
         for state in [NodeState::Out, NodeState::Up] {
             cluster.command(ClusterCommand::SetNodeState { node: NodeId(14), state }).await;
-            // After each: what went and came back has not moved.
+            // Sync after each step; otherwise a slot that left and came back would appear not to have moved.
             newest = cluster.sync_nodes_to_map().await.epoch;
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
@@ -28,7 +28,7 @@ async fn move_unnoticed(cluster: &Cluster, gateway: &Gateway) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stale_map_is_refreshed_transparently() {
     let cluster = Cluster::start(15, 1).await;
-    // A replica that never answers: who waits for news from it hears none for a while.
+    // Add a replica that never responds, so that waiting for map updates from it leaves the gateway behind.
     let silent = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let mut config = cluster.gateway_config();
     config.metadata_peers.push(silent.local_addr().unwrap().into());

@@ -1,4 +1,4 @@
-//! A client that signs by hand, so that it can also sign wrongly.
+//! A test client with its own SigV4 signing, so that tests can also sign incorrectly.
 
 use aws_lc_rs::digest::{SHA256, digest};
 use aws_lc_rs::hmac;
@@ -14,21 +14,21 @@ use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 use tokio::net::TcpStream;
 
-/// A request before it is signed.
+/// An unsigned request.
 #[derive(Clone)]
 pub struct Call {
     pub method: &'static str,
     pub path: String,
     pub headers: Vec<(String, String)>,
-    /// Headers that are sent and not signed.
+    /// Headers that are sent but not signed.
     pub unsigned: Vec<(String, String)>,
     pub body: Bytes,
     pub payload: String,
     pub user: (String, String),
     pub region: String,
-    /// What it is signed for.
+    /// The service name in the signature's scope.
     pub service: &'static str,
-    /// The header that has the date.
+    /// The header that carries the request date.
     pub date_header: &'static str,
 }
 
@@ -43,7 +43,7 @@ impl TestResponse {
         String::from_utf8_lossy(self.body.as_ref().unwrap()).into_owned()
     }
 
-    /// The `<Code>` of an error.
+    /// Returns the `<Code>` of an error response, or an empty string.
     pub fn code(&self) -> String {
         let text = self.text();
         let code = text.split_once("<Code>").and_then(|(_, rest)| rest.split_once("</Code>"));
@@ -87,30 +87,30 @@ impl Call {
         self
     }
 
-    /// Signed for another region.
+    /// Signs for another region.
     pub fn region(mut self, region: &str) -> Self {
         self.region = region.to_owned();
         self
     }
 
-    /// Signed for another service than S3: then the body is signed too.
+    /// Signs for a service other than S3, which also requires signing the body.
     pub fn service(mut self, service: &'static str) -> Self {
         self.payload = hex::encode(digest(&SHA256, &self.body));
         Self { service, ..self }
     }
 
-    /// With the date in this header.
+    /// Sends the date in this header.
     pub fn date_header(mut self, name: &'static str) -> Self {
         self.date_header = name;
         self
     }
 
-    /// The request, signed.
+    /// Builds the signed request.
     pub fn request(&self, address: SocketAddr) -> Request<Full<Bytes>> {
         let (timestamp, scope) = timestamp_and_scope(OffsetDateTime::now_utc());
         let scope = scope.replace("us-east-1/s3", &format!("{}/{}", self.region, self.service));
         let mut headers = self.headers.clone();
-        // Of the test's choice, if it has one.
+        // Keep a `Host` header that the test has set.
         if !headers.iter().any(|(name, _)| name == "host") {
             headers.push(("host".into(), address.to_string()));
         }
@@ -146,7 +146,7 @@ impl Call {
         request.body(Full::new(self.body.clone())).unwrap()
     }
 
-    /// What is sent before its body.
+    /// Returns the request line and headers as text.
     pub fn head(&self, address: SocketAddr) -> String {
         let request = self.request(address);
         let mut text = format!("{} {} HTTP/1.1\r\n", request.method(), request.uri());
@@ -161,7 +161,7 @@ impl Call {
     }
 }
 
-/// A browser's form that stores `k`, signed at one time and valid until another.
+/// Builds a POST form that stores `k`, signed at `signed` and valid until `until`.
 pub fn form(
     path: &str,
     user: (&str, &str),
@@ -191,7 +191,7 @@ pub fn form(
     request.body(Full::new(body.into())).unwrap()
 }
 
-/// A time, and the scope of what is signed then.
+/// Returns the SigV4 timestamp and credential scope for `time`.
 fn timestamp_and_scope(time: OffsetDateTime) -> (String, String) {
     let day = format!("{:04}{:02}{:02}", time.year(), u8::from(time.month()), time.day());
     let timestamp = format!("{day}T{:02}{:02}{:02}Z", time.hour(), time.minute(), time.second());
@@ -208,7 +208,7 @@ fn mac(key: &[u8], text: &[u8]) -> Vec<u8> {
     hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key), text).as_ref().to_vec()
 }
 
-/// Sends a request over a connection of its own.
+/// Sends a request on a new connection.
 pub async fn send(address: SocketAddr, request: Request<Full<Bytes>>) -> TestResponse {
     let stream = TcpStream::connect(address).await.unwrap();
     let mut client = hyper::client::conn::http1::Builder::new();

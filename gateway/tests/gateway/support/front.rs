@@ -1,4 +1,4 @@
-//! S3 over HTTP, as a gateway serves it by default.
+//! Serves a gateway's S3 API over HTTP, with the default configuration.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ pub async fn open_http(gateway: Gateway, config: HttpConfig) -> Result<Server, S
     Server::bind(Arc::new(gateway), config, &AdminConfig::default()).await
 }
 
-/// Serves on a port of its own until the task is aborted.
+/// Serves on an ephemeral port until the task is aborted.
 pub async fn serve(gateway: &Gateway) -> (SocketAddr, JoinHandle<()>) {
     let config = HttpConfig { listen: "127.0.0.1:0".parse().unwrap(), ..HttpConfig::default() };
     let server = open_http(gateway.clone(), config).await.unwrap();

@@ -1,5 +1,4 @@
-//! A whole cluster in this process: metadata replicas on loopback TCP, fourteen nodes over shared memory on disks that can be made
-//! to fail, and gateways. Only public interfaces are used.
+//! An in-process cluster: metadata replicas on loopback TCP, nodes over shared memory with fault-injecting disks, and gateways. Uses only public interfaces.
 
 use bytes::Bytes;
 use std::collections::BTreeMap;
@@ -25,10 +24,10 @@ use tenfour_rdma::{Advertised, ClusterKey, Endpoint, Fabric, Provider};
 use tenfour_types::{BucketName, ClusterId, Headers, NodeId, ObjectKey, StripeRow, TargetId};
 
 const CLUSTER: ClusterId = ClusterId(*b"pipeline cluster");
-/// Longer than any test: nodes send no heartbeats here, and what is tested is what the gateway notices by itself.
+/// Longer than any test. Nodes send no heartbeats here, and the tests cover the gateway's own failure detection.
 const NODE_DOWN_AFTER: Duration = Duration::from_secs(3600);
 
-/// The cluster's.
+/// Returns the cluster key.
 pub fn key() -> ClusterKey {
     ClusterKey::from_bytes([5; 32])
 }
@@ -48,17 +47,17 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Nodes over shared memory.
+    /// Starts a cluster whose nodes are reached over shared memory.
     pub async fn start(nodes: u32, replicas: u64) -> Self {
         Self::start_as(nodes, replicas, 1, false, |_, endpoints| endpoints).await
     }
 
-    /// Nodes with two disks each: 7 and 107 are those of node 7.
+    /// Starts nodes with two disks each: node 7 has disks 7 and 107.
     pub async fn start_with_two_disks_each(nodes: u32) -> Self {
         Self::start_as(nodes, 1, 2, false, |_, endpoints| endpoints).await
     }
 
-    /// Nodes with several disks each: 7, 107, 207 and so on are those of node 7.
+    /// Starts nodes with several disks each: node 7 has disks 7, 107, 207 and so on.
     pub async fn start_with_disks_each(nodes: u32, disks: usize) -> Self {
         Self::start_as(nodes, 1, disks, false, |_, endpoints| endpoints).await
     }
@@ -82,7 +81,7 @@ impl Cluster {
         })
     }
 
-    /// Nodes over shared memory and TCP; `register` says what the map is told of a node's endpoints.
+    /// Starts nodes that listen on shared memory and TCP. `register` can alter the endpoints that a node registers in the map.
     pub async fn start_hybrid(nodes: u32, register: impl Fn(u32, Vec<String>) -> Vec<String>) -> Self {
         Self::start_as(nodes, 1, 1, true, register).await
     }
@@ -152,14 +151,14 @@ impl Cluster {
         self.metadata.cluster(command).await.unwrap().unwrap();
     }
 
-    /// Every node follows the newest map, which is returned.
+    /// Gives every node the latest map, and returns it.
     pub async fn sync_nodes_to_map(&self) -> Arc<ClusterMap> {
         let map = self.metadata.refresh_map().await.unwrap();
         self.nodes.values().for_each(|node| node.set_map(&map));
         map
     }
 
-    /// The socket of a node.
+    /// Returns the path of a node's shm socket.
     pub fn socket(&self, id: u32) -> PathBuf {
         self.dir.path().join(format!("node-{id}.sock"))
     }
@@ -199,9 +198,9 @@ impl Cluster {
     pub fn gateway_config(&self) -> GatewayConfig {
         let mut config = GatewayConfig::new(CLUSTER, key(), self.peers.clone());
         config.fabric = Fabric::Only(Provider::Shm);
-        // A test machine is slow at times; who tests hedging says what is late.
+        // Test machines are sometimes slow. Tests of hedging set their own delay.
         config.hedge_min = Duration::from_secs(1);
-        // What is read comes from the nodes; who tests the cache says so.
+        // Disable the cache, so that reads reach the nodes. Cache tests enable it.
         config.cache_bytes = 0;
         config
     }
@@ -210,7 +209,7 @@ impl Cluster {
         self.gateway_with(self.gateway_config()).await
     }
 
-    /// To which no shard is late, however slow the machine is: each is written once.
+    /// Starts a gateway that writes each shard only once, however slow the machine is.
     pub async fn gateway_that_never_hedges(&self) -> Gateway {
         let mut config = self.gateway_config();
         (config.hedge_min, config.hedge_max) = (Duration::from_secs(20), Duration::from_secs(20));
@@ -223,7 +222,7 @@ impl Cluster {
         gateway
     }
 
-    /// No replica knows any more what has changed in the metadata.
+    /// Deletes the change logs of all replicas.
     pub fn forget_changes(&self) {
         for replica in 1..=self.servers.len() {
             let dir = self.dir.path().join(format!("meta-{replica}"));
@@ -233,7 +232,7 @@ impl Cluster {
         }
     }
 
-    /// Every row of the stripe table.
+    /// Returns all stripe rows.
     pub async fn stripes(&self) -> Vec<StripeRow> {
         let mut rows = Vec::new();
         for group in self.metadata.index_groups() {
@@ -246,13 +245,13 @@ impl Cluster {
         rows
     }
 
-    /// Shards on all disks.
+    /// Returns the number of shards on all disks.
     pub fn shards(&self) -> u64 {
         self.nodes.values().flat_map(Node::targets).map(|status| status.shards).sum()
     }
 }
 
-/// Who may do everything.
+/// An authoriser that allows everything in the test bucket.
 pub struct Root;
 
 impl Authorise for Root {
@@ -262,7 +261,7 @@ impl Authorise for Root {
     }
 }
 
-/// Bytes that say whose they are.
+/// Returns pseudo-random bytes determined by `seed`.
 pub fn pattern(seed: u64, bytes: usize) -> Vec<u8> {
     let mut state = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
     let mut out = Vec::with_capacity(bytes + 8);
@@ -276,7 +275,7 @@ pub fn pattern(seed: u64, bytes: usize) -> Vec<u8> {
     out
 }
 
-/// A client that sends so much at a time.
+/// A request body that arrives in chunks.
 pub struct Body {
     remaining: Bytes,
     size: u64,
@@ -299,7 +298,7 @@ impl Body {
         }
     }
 
-    /// Announces more than it sends.
+    /// Declares `missing` more bytes than the body has.
     pub fn truncated(mut self, missing: u64) -> Self {
         self.size += missing;
         self
@@ -356,7 +355,7 @@ pub async fn read(gateway: &Gateway, key: &str, requested: ReadRange) -> Result<
     Ok(all)
 }
 
-/// Puts, and reads back from the same gateway.
+/// Stores an object, and reads it back through the same gateway.
 pub async fn round_trip(gateway: &Gateway, key: &str, seed: u64, bytes: usize) {
     let body = pattern(seed, bytes);
     put(gateway, key, body.clone()).await.unwrap_or_else(|error| panic!("{key}: {error}"));

@@ -1,4 +1,4 @@
-//! What the tests of the HTTP front share.
+//! Shared support code for the gateway's integration tests.
 
 pub mod client;
 pub mod front;
@@ -17,11 +17,11 @@ use tenfour_s3::{HttpConfig, Server};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
-/// Users of the model: who owns what is theirs, and who owns nothing.
+/// Users of the reference model. Alice owns the test buckets, and Bob owns none.
 pub const ALICE: (&str, &str) = ("ALICE", "alice-secret-key");
 pub const BOB: (&str, &str) = ("BOB", "bob-secret-key");
 
-/// The front over the model, on a port of its own.
+/// An HTTP server over the reference model, on an ephemeral port.
 pub struct ModelServer {
     pub model: Model,
     pub address: SocketAddr,

@@ -1,4 +1,4 @@
-//! The reference model: what the gateway's front must make of requests, kept in memory in the plainest way.
+//! A minimal in-memory reference backend for testing the gateway's front ends.
 
 use bytes::Bytes;
 use md5::{Digest as _, Md5};
@@ -30,28 +30,28 @@ use tenfour_types::{
     ObjectKey, UploadId, VersionId, VersionRef,
 };
 
-/// Every object whose key ends so breaks off when it is read.
+/// Reads of keys with this suffix fail midway.
 pub const READ_FAILS_SUFFIX: &str = ".breaks";
-/// A write to a key that ends so is given up when its bytes do not come at once, as the pipeline does when it cannot store those before.
+/// Writes to keys with this suffix fail unless their data arrives promptly, like a pipeline that cannot store earlier stripes.
 pub const IMPATIENT_SUFFIX: &str = ".hasty";
-/// An upload to a key that ends so completes just before it would be let go.
+/// Uploads to keys with this suffix complete just before they would be aborted.
 pub const COMPLETES_SUFFIX: &str = ".completes";
 const IMPATIENT_TIMEOUT: Duration = Duration::from_millis(100);
 
 #[derive(Clone, Default)]
 pub struct Model {
     state: Arc<Mutex<State>>,
-    /// What a gateway has cached.
+    /// The configuration that a gateway would have cached.
     cached: Arc<Mutex<Arc<Config>>>,
-    /// The next write or removal is done, and never answered.
+    /// Makes the next write or delete take effect, but never respond.
     pub hangs_next: Arc<AtomicBool>,
-    /// Questions for the newest buckets and users fail after a moment.
+    /// Makes configuration refreshes fail after a short delay.
     pub metadata_down: Arc<AtomicBool>,
-    /// Such questions, each time.
+    /// Number of configuration refreshes.
     pub refreshes: Arc<AtomicUsize>,
-    /// Objects that were stored, each time.
+    /// Number of successful PUTs.
     pub puts: Arc<AtomicUsize>,
-    /// What wraps the keys of objects; they are stored as they are.
+    /// Wraps object keys. The object data itself is stored unencrypted.
     keys: Arc<KeyManager>,
     encryption: EncryptionRules,
 }
@@ -134,7 +134,7 @@ impl State {
 }
 
 impl Model {
-    /// With a master key.
+    /// Creates a model with a master key.
     pub fn with_keys(encryption: EncryptionRules) -> Self {
         Self { keys: Arc::new(KeyManager::new(&DataKey::random())), encryption, ..Self::default() }
     }
@@ -158,7 +158,7 @@ impl Model {
         self.state.lock().change(change);
     }
 
-    /// How many objects and uploads there are.
+    /// Returns the number of objects and of uploads.
     pub fn counts(&self) -> (usize, usize) {
         let state = self.state.lock();
         (state.objects.len(), state.uploads.len())
@@ -207,7 +207,7 @@ impl Model {
                 let existed = state.objects.remove(&(bucket, key.to_string())).is_some();
                 Ok(IndexDone::Deleted { existed })
             }
-            // The only version is the null version, and conditions say more than a precondition does.
+            // The null version is the only one. Conditions also cover size and modification time, unlike a precondition.
             IndexCommand::DeleteVersion { bucket, key, version, conditions, .. } => {
                 state.check(bucket, key.as_str(), &conditions.object)?;
                 let at = (bucket, key.to_string());
@@ -292,7 +292,7 @@ impl Model {
     }
 }
 
-/// The bytes of an object, in small pieces.
+/// Streams an object's data in small chunks.
 pub struct ModelBody {
     bytes: Bytes,
     fails_midway: bool,

@@ -1,5 +1,4 @@
-//! The door of S3 over RDMA over some backend, honest clients of it, and clients that speak the protocol by hand, so that they can
-//! also speak it wrongly.
+//! Test support for S3 over RDMA: a server over any backend, SDK clients, and raw clients that can violate the protocol.
 
 use bytes::Bytes;
 use std::sync::Arc;
@@ -24,7 +23,7 @@ use tokio::task::JoinHandle;
 pub struct RdmaFront {
     pub shm: Endpoint,
     pub tcp: Endpoint,
-    /// In the virtual machine.
+    /// Set only in the virtual machine with an RDMA device.
     pub verbs: Option<Endpoint>,
     pub status: RdmaServerStatus,
     _dir: tempfile::TempDir,
@@ -32,7 +31,7 @@ pub struct RdmaFront {
     running: JoinHandle<()>,
 }
 
-/// A door on shm and on tcp, and in the virtual machine on its device.
+/// Returns a configuration that listens on shm and TCP, and on the RDMA device if there is one.
 fn temp_config() -> (tempfile::TempDir, RdmaConfig) {
     scale_times();
     let dir = tempfile::tempdir().unwrap();
@@ -79,7 +78,7 @@ impl RdmaFront {
         config
     }
 
-    /// Every client has gone, and nothing of any is left.
+    /// Waits until all clients have disconnected and their memory is freed.
     pub async fn wait_until_empty(&self) {
         eventually("the door is empty again", || {
             self.status.used_bytes() == 0 && self.status.connections() == 0
@@ -93,21 +92,21 @@ impl RdmaFront {
     }
 }
 
-/// Times are longer in the virtual machine, which is emulated.
+/// Scales timeouts up in the emulated virtual machine.
 pub fn scale_times() {
     if std::env::var_os("RXE_GUEST").is_some() {
         TimeScale::try_from(10.0).unwrap().set_for_process();
     }
 }
 
-/// Where the virtual machine has an address of its device.
+/// Returns an endpoint on the virtual machine's RDMA device, if there is one.
 fn device() -> Option<Endpoint> {
     let addresses = std::env::var("RXE_IPS").ok()?;
     Provider::Verbs.available().ok()?;
     Some(format!("verbs:{}:0", addresses.split(' ').next()?).parse().unwrap())
 }
 
-/// A time of the tests themselves, longer there too.
+/// Scales a test's own timeout up in the virtual machine.
 pub fn scaled(time: Duration) -> Duration {
     if std::env::var_os("RXE_GUEST").is_some() { time * 10 } else { time }
 }
@@ -120,7 +119,7 @@ pub async fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
     }
 }
 
-/// A client by hand.
+/// A client that speaks the wire protocol directly.
 pub struct RawClient {
     pub domain: Domain,
     pub connection: Connection,
@@ -139,7 +138,7 @@ pub fn today() -> String {
     format_date((since.as_secs() / 86_400) as i64)
 }
 
-/// A connection that has not logged in, and the two greetings. Waits for a place: those who left may not have been let go yet.
+/// Connects without logging in, and returns the connection and both greetings. Retries at the connection limit, since closed connections may not have been released yet.
 pub async fn connect_unauthenticated(
     domain: &Domain,
     endpoint: &Endpoint,
@@ -184,7 +183,7 @@ pub fn login(secrets: &Secrets, user: &str, date: &str) -> Login {
     }
 }
 
-/// The answer to a login; `None` when the gateway hangs up.
+/// Sends a login, and returns the response, or `None` if the gateway disconnects.
 pub async fn send_login(connection: &Connection, login: &Login) -> Option<LoginResponse> {
     connection.send(Bytes::from(login.to_bytes())).await.ok()?;
     match connection.recv().await.ok()? {
@@ -222,7 +221,7 @@ impl RawClient {
         Ok(raw)
     }
 
-    /// The next frame with a message; it counts as sent.
+    /// Builds the next frame for `message`, and advances the sequence number.
     pub fn frame(&mut self, message: &ToGateway) -> Vec<u8> {
         let message = message.to_bytes();
         let head = self.sealer.header(&message).unwrap();
@@ -239,7 +238,7 @@ impl RawClient {
         self.send(&ToGateway::Request { id, request }).await;
     }
 
-    /// The next message; `None` when the gateway has hung up.
+    /// Returns the next message, or `None` if the gateway has disconnected.
     pub async fn receive(&mut self) -> Option<ToClient> {
         match self.connection.recv().await.ok()? {
             Received::Message(frame) => {
@@ -251,13 +250,13 @@ impl RawClient {
         }
     }
 
-    /// The gateway hangs up on this frame; that may be before the frame counts as delivered.
+    /// Sends a frame, and asserts that the gateway disconnects. The send itself may fail because of that.
     pub async fn assert_disconnected_by(&mut self, frame: impl Into<Bytes>) {
         let _ = self.connection.send(frame.into()).await;
         self.assert_disconnected().await;
     }
 
-    /// The gateway hangs up without another word to this session.
+    /// Asserts that the gateway closes the connection.
     pub async fn assert_disconnected(&mut self) {
         let ended = tokio::time::timeout(scaled(Duration::from_secs(5)), self.connection.closed()).await;
         assert!(ended.is_ok(), "the connection is still open");

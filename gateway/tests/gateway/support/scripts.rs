@@ -1,10 +1,10 @@
-//! Scripts of other people's clients, which ask a server and judge its answers.
+//! Runs scripts that test a server with third-party clients.
 
 use std::process::Command;
 use std::time::Duration;
 use tokio::time::timeout;
 
-/// Whether Python has these modules. Where it has not the test is skipped, but by `CI`.
+/// Whether Python can import these modules. If not, the test is skipped, or fails if `CI` is set.
 pub fn python_has(modules: &str) -> bool {
     let imported = Command::new("python3").args(["-c", &format!("import {modules}")]).output();
     let has_all = imported.is_ok_and(|output| output.status.success());
@@ -15,7 +15,7 @@ pub fn python_has(modules: &str) -> bool {
     has_all
 }
 
-/// Runs a script of `gateway/tests`, or those of its checks that the variable `ONLY` names.
+/// Runs a script in `gateway/tests`. The variable `ONLY` selects a subset of its checks.
 pub async fn run(script: &str, arguments: &[&str]) {
     let mut command = tokio::process::Command::new("python3");
     command.arg(format!("{}/tests/{script}", env!("CARGO_MANIFEST_DIR"))).args(arguments);

@@ -1,5 +1,4 @@
-//! S3 over RDMA by HTTP headers. What must be refused, and that nothing is stored then, runs everywhere; what moves bytes needs an RDMA
-//! device, as the virtual machine of `tools/with-rxe` has: `tools/with-rxe -- target/release/deps/gateway-… --ignored tokens::verbs::`.
+//! Tests S3 over RDMA requested through HTTP headers. The rejection tests run everywhere. Tests that move data need an RDMA device, such as the one in the VM of `tools/with-rxe`: `tools/with-rxe -- target/release/deps/gateway-… --ignored tokens::verbs::`.
 
 #[cfg(feature = "verbs")]
 mod dynamic;
@@ -12,7 +11,7 @@ use hyper::StatusCode;
 
 const TOKEN: &str = "x-amz-rdma-token";
 const REPLY: &str = "x-amz-rdma-reply";
-/// As cuObject sends it, 81 characters.
+/// A DC descriptor as cuObject sends it, 81 characters long.
 const DC: &str = "00007f12a4000000:00100000:0001a2b3:0000:0012ab:1:00000000000000000000ffff0a4d0001";
 
 /// A queue pair as hipObject sends it.
@@ -43,7 +42,7 @@ fn outcome(response: &TestResponse) -> (u16, String, Option<&str>) {
     (response.status.as_u16(), response.code(), reply)
 }
 
-/// What plain HTTP says of an object: its bytes, or `None`.
+/// Reads an object over plain HTTP, or returns `None` if it does not exist.
 async fn read_over_http(world: &ModelServer, path: &str) -> Option<Vec<u8>> {
     let response = Call::new("GET", path, ALICE).send(world.address).await;
     match response.status {
@@ -53,7 +52,7 @@ async fn read_over_http(world: &ModelServer, path: &str) -> Option<Vec<u8>> {
     }
 }
 
-/// An upload's id.
+/// Creates a multipart upload, and returns its id.
 async fn upload(world: &ModelServer, path: &str) -> String {
     let text = ok(Call::new("POST", &format!("{path}?uploads"), ALICE), world).await.text();
     let id = text.split_once("<UploadId>").and_then(|(_, rest)| rest.split_once("</UploadId>"));

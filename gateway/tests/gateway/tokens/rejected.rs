@@ -1,4 +1,4 @@
-//! What is refused, declined or ignored, over the reference model; an old object and an upload must be as before, and nothing may have been stored.
+//! Tests RDMA requests that are rejected, declined or ignored, using the reference model. Existing objects and uploads must be unchanged, and nothing may be stored.
 
 use super::{DC, REPLY, TOKEN, ok, outcome, put, queue_pair, read_over_http, upload, with_bucket};
 use crate::support::client::Call;
@@ -18,7 +18,7 @@ const CONTROL_PATHS: [&str; 5] = [
     "/.hipobj-rc/cancel",
 ];
 
-/// Descriptors that are understood and cannot be served.
+/// Well-formed descriptors that cannot be served.
 fn unservable() -> Vec<String> {
     let rc = format!("rc:{}:00007f12a4000000:00100000:0001a2b3", "5a".repeat(16));
     let longer = format!("{DC}:00007f12a4000000:0000000000100000");
@@ -150,7 +150,7 @@ async fn operations_without_a_data_path_ignore_the_descriptor() {
     world.stop().await;
 }
 
-/// A body that is there is stored, and not taken for something that RDMA has to bring.
+/// A request body is stored, and never replaced by an RDMA transfer.
 #[tokio::test]
 async fn body_with_descriptor_is_stored_or_rejected_never_replaced() {
     let world = start().await;
@@ -163,7 +163,7 @@ async fn body_with_descriptor_is_stored_or_rejected_never_replaced() {
     }
     let rc = unservable().pop().unwrap();
     assert_eq!(outcome(&with(&rc, "/photos/k").send(world.address).await).1, "InvalidRequest");
-    // No body, in more words than there are to say it.
+    // An empty body in aws-chunked framing.
     let chunked = put("/photos/k", &rc);
     let chunked = Call { headers: vec![(TOKEN.into(), rc.clone())], ..chunked };
     let chunked = chunked
@@ -174,7 +174,7 @@ async fn body_with_descriptor_is_stored_or_rejected_never_replaced() {
     assert_eq!(outcome(&chunked.send(world.address).await).1, "InvalidRequest");
     let hashed = put("/photos/k", &rc).payload(&"ab".repeat(32)).send(world.address).await;
     assert_eq!(outcome(&hashed).1, "InvalidRequest");
-    // A checksum that cannot come.
+    // A trailing checksum, which cannot arrive without a body.
     for kind in ["crc32", "sha512"] {
         let late = put("/photos/k", &rc).header("x-amz-trailer", &format!("x-amz-checksum-{kind}"));
         assert_eq!(outcome(&late.send(world.address).await).1, "InvalidRequest", "{kind}");
@@ -300,7 +300,7 @@ async fn invalid_control_requests_get_specific_errors() {
     world.stop().await;
 }
 
-/// Where buckets stand in the host's name, these paths are keys like any other.
+/// In virtual-hosted requests, the control paths are ordinary keys.
 #[tokio::test]
 async fn virtual_hosted_key_may_match_a_control_path() {
     let model = Model::default();
@@ -316,7 +316,7 @@ async fn virtual_hosted_key_may_match_a_control_path() {
     world.stop().await;
 }
 
-/// What a machine without a device says when its operator asked for RDMA.
+/// Tests the error on a machine that is configured for RDMA but has no device.
 #[tokio::test]
 async fn missing_device_is_reported_with_reason() {
     let Err(reason) = Provider::Verbs.available() else {

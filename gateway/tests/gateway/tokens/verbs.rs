@@ -1,5 +1,5 @@
-//! Bytes over RDMA, on a real device, by a client of ours in both public shapes; what is stored is compared with what plain HTTP reads.
-// In a build without verbs what is dropped here holds nothing.
+//! Transfers data over a real RDMA device with our client, using both public protocols, and compares it with what plain HTTP reads.
+// Without verbs, the dropped values have no destructor.
 #![allow(clippy::drop_non_drop)]
 
 use super::{TOKEN, ok, outcome, put, read_over_http, upload, with_bucket};
@@ -30,7 +30,7 @@ use tokio::time::timeout;
 const NEEDS_DEVICE: &str = "needs an RDMA device: tools/with-rxe";
 const DEADLINE: Duration = Duration::from_secs(60);
 
-/// How many times slower than a real machine this one is taken to be; its times are scaled by it.
+/// Returns the factor by which timeouts are scaled on this machine.
 fn time_scale() -> u32 {
     static TIME_SCALE: OnceLock<u32> = OnceLock::new();
     *TIME_SCALE.get_or_init(|| {
@@ -78,13 +78,13 @@ async fn memory(client: &TokenClient, bytes: &[u8]) -> Frozen {
     buffer.freeze()
 }
 
-/// Everything that clients held is back.
+/// Waits until all client sessions and their memory are released.
 async fn wait_until_empty(world: &ModelServer) {
     let tokens = world.tokens.clone();
     eventually("all sessions have ended", || tokens.session_count() == 0 && tokens.used_bytes() == 0).await;
 }
 
-/// A PUT with a descriptor of one's own making.
+/// Sends a PUT with a hand-built descriptor.
 async fn put_with(
     world: &ModelServer,
     connection: &TokenConnection<'_>,
@@ -122,7 +122,7 @@ async fn round_trip_objects(address: SocketAddr, user: (&str, &str), bucket: &st
         let path = format!("agreed/{size}%20of%20%C3%A4");
         assert!(http(&path).await == bytes, "{agreed} over HTTP");
         drop(body);
-        // Out again, each by the other way.
+        // Read each object back with the other protocol.
         let into = client.buffer(size + 7).await.unwrap();
         let read =
             connection.get_object(bucket, &agreed, into, None).await.map_err(|(_, error)| error).unwrap();
@@ -219,7 +219,7 @@ async fn ranges_checksums_conditions_and_parts_match_s3() {
         assert_eq!(stored.headers["x-amz-checksum-crc32c"], checksum);
         let conflict = connection.put_object("photos", "k", &body, &headers).await.unwrap_err();
         assert!(conflict.to_string().contains("PreconditionFailed"), "{conflict}");
-        // A range lands at the beginning of the memory, across chunks and in the last of them.
+        // A range is written to the start of the buffer, whether it spans chunks or lies in the last one.
         for range in [10..20, 1_000_000..2_500_000, 2_999_990..3_000_000] {
             let (start, end) = (range.start as usize, range.end as usize);
             let into = client.buffer(end - start).await.unwrap();
@@ -249,7 +249,7 @@ async fn ranges_checksums_conditions_and_parts_match_s3() {
         let into = client.buffer(5).await.unwrap();
         let (_, error) = client.get_agreed(("photos", "none"), into, 0).await.unwrap_err();
         assert!(code(error).contains("NoSuchKey"));
-        // An upload of a part by each way.
+        // Upload one part with each protocol.
         let id = upload(&world, "/photos/parts").await;
         let parts = [pattern(1, 5 << 20), pattern(2, 5 << 20), pattern(3, 1000)];
         let memories = [memory(&client, &parts[0]).await, memory(&client, &parts[1]).await];
@@ -288,7 +288,7 @@ async fn failed_transfer_is_500_and_keeps_old_object() {
         let bytes = pattern(4, 2 << 20);
         let body = memory(&client, &bytes).await;
         let mut failures = 0;
-        // The key is another, the memory too short, or open the other way only.
+        // A wrong key, a region that is too short, and one with the wrong access right.
         for wrong in ["key", "range", "right"] {
             let connection = client.connect().await.unwrap();
             let pair = connection.pair();
@@ -309,12 +309,12 @@ async fn failed_transfer_is_500_and_keeps_old_object() {
             let response = put_with(&world, &connection, remote(exposed.place()), size, "/photos/old").await;
             assert_eq!(outcome(&response), (500, "RDMATransferFailed".into(), None), "{wrong}");
             failures += 1;
-            // The connection has gone with it.
+            // The failure has closed the connection.
             let conflict =
                 put_with(&world, &connection, exposed.place(), bytes.len() as u64, "/photos/old").await;
             assert_eq!(outcome(&conflict).1, "InvalidRDMAToken");
         }
-        // A GET into memory that is not open to it.
+        // A GET into memory that is not writable.
         let connection = client.connect().await.unwrap();
         let exposed = connection.pair().expose_to_read(body.clone()).unwrap();
         let token = connection.token(exposed.place(), bytes.len() as u64).to_string();
@@ -325,7 +325,7 @@ async fn failed_transfer_is_500_and_keeps_old_object() {
         assert_eq!(counters.failed.load(Ordering::SeqCst), failures);
         assert_eq!(read_over_http(&world, "/photos/old").await.unwrap(), b"old");
         assert_eq!(world.model.counts(), (1, 0));
-        // What comes after is served as if nothing had been.
+        // Later requests are unaffected.
         let connection = client.connect().await.unwrap();
         connection.put_object("photos", "old", &body, &[]).await.unwrap();
         assert!(read_over_http(&world, "/photos/old").await.unwrap() == bytes);
@@ -349,7 +349,7 @@ async fn vanished_client_fails_only_its_own_transfer() {
         let client = client(world.address, ALICE, 24 << 20);
         let bytes = pattern(5, 8 << 20);
         let body = memory(&client, &bytes).await;
-        // In mid transfer: its queue pair goes while the gateway reads.
+        // The client's queue pair closes while the gateway is reading.
         let connection = client.connect().await.unwrap();
         let exposed = connection.pair().expose_to_read(body.clone()).unwrap();
         let pair = connection.pair().clone();
@@ -361,16 +361,16 @@ async fn vanished_client_fails_only_its_own_transfer() {
         let (response, ()) = tokio::join!(call, vanishing);
         assert_eq!(outcome(&response), (500, "RDMATransferFailed".into(), None));
         drop(exposed);
-        // Connected, and never heard of again.
+        // A client connects, and then stays idle.
         let idle = client.connect().await.unwrap();
-        // Prepared, and never ready: memory that was open to it is closed and comes back.
+        // A client prepares but never sends ready. Its grant is revoked, and the memory released.
         let gone = client.connect().await.unwrap();
         gone.pair().close();
         let prepared = Prepared::prepare(&world, &client, "/photos/new", 1 << 20).await;
         assert!(world.tokens.used_bytes() >= 1 << 20);
         wait_until_empty(&world).await;
         prepared.assert_cannot_write().await;
-        // Ready, and never written.
+        // A client sends ready, but never writes.
         let silent = Prepared::prepare(&world, &client, "/photos/new", 1 << 20).await;
         let response = silent.ready(&world).await;
         assert_eq!(outcome(&response), (500, "RDMATransferFailed".into(), None));
@@ -384,7 +384,7 @@ async fn vanished_client_fails_only_its_own_transfer() {
     .await;
 }
 
-/// A queue pair, and the gateway's that was connected to it. What the gateway posts waits until this one is connected too.
+/// Returns a queue pair, and the gateway's end that is connected to it. The gateway's operations wait until this pair is connected too.
 async fn half_connected(world: &ModelServer, domain: &ForeignDomain) -> (ForeignPair, Connected) {
     let pair = domain.queue_pair(Admits::ReadWrite, None).unwrap();
     let local = pair.local();
@@ -439,7 +439,7 @@ async fn no_data_moves_after_an_error_response() {
                         "all posted writes arrived"
                     );
                 }
-                // The connection has not suffered.
+                // The connection is still usable.
                 None => drop(ok(call("/photos/k"), &world).await),
             }
             drop(read);
@@ -454,7 +454,7 @@ fn raw_domain() -> ForeignDomain {
     ForeignDomain::open(ForeignConfig { name, pool_bytes: 4 << 20, address: None, tunables }).unwrap()
 }
 
-/// A transfer by hand, so that it can also be done wrongly.
+/// A manually driven transfer, so that tests can violate the protocol.
 struct Prepared {
     domain: ForeignDomain,
     pair: ForeignPair,
@@ -562,14 +562,14 @@ async fn write_grant_is_private_and_exactly_bounded() {
         for wrong in ["beyond the end", "another's memory", "too short", "without the cookie"] {
             failing(wrong).await;
         }
-        // A wrong cookie ends it before a byte is written; somebody else finds nothing there.
+        // A wrong cookie ends the session before any data is written, and other users cannot see the session.
         let prepared = Prepared::prepare(&world, &client, "/photos/k", size).await;
         let stolen = Call { user: (BOB.0.into(), BOB.1.into()), ..prepared.ready_call("0000c00c") };
         assert_eq!(outcome(&stolen.send(world.address).await), (404, "NoSuchRDMASession".into(), None));
         assert_eq!(outcome(&prepared.ready_call("deadbeef").send(world.address).await).1, "AccessDenied");
         assert_eq!(outcome(&prepared.ready(&world).await), (404, "NoSuchRDMASession".into(), None));
         prepared.assert_cannot_write().await;
-        // In order: written, stored, and closed.
+        // A correct transfer is stored, and its grant is revoked afterwards.
         let prepared = Prepared::prepare(&world, &client, "/photos/k", size).await;
         let (ready, address) = (prepared.ready_call("0000c00c"), world.address);
         let request_task = tokio::spawn(async move { ready.send(address).await });
@@ -583,7 +583,7 @@ async fn write_grant_is_private_and_exactly_bounded() {
         assert_eq!(response.headers["x-amz-rdma-bytes-transferred"], "8192");
         assert_eq!(read_over_http(&world, "/photos/k").await.unwrap(), vec![7; size]);
         prepared.assert_cannot_write().await;
-        // Others that were prepared meanwhile are given up.
+        // The other prepared transfers time out.
         wait_until_empty(&world).await;
         world.stop().await;
     })
@@ -629,7 +629,7 @@ async fn sessions_are_per_user_and_sessions_and_memory_are_bounded() {
         let stolen = Call { user: (BOB.0.into(), BOB.1.into()), ..put("/bobs/k", &token) };
         assert_eq!(outcome(&stolen.send(world.address).await), (400, "InvalidRDMAToken".into(), None));
         drop(exposed);
-        // More than one transfer may have, and more than is left.
+        // Exceed the size limit of a transfer, and then the session limit.
         let rejected =
             alice.put_agreed(("photos", "k"), None, &memory(&alice, &vec![1; (1 << 20) + 1]).await).await;
         assert!(rejected.unwrap_err().to_string().contains("EntityTooLarge"));
@@ -640,7 +640,7 @@ async fn sessions_are_per_user_and_sessions_and_memory_are_bounded() {
         for connection in more {
             connection.disconnect().await.unwrap();
         }
-        // Objects larger than all the memory there is go through it in chunks.
+        // Objects larger than the whole memory pool are transferred in chunks.
         let bytes = pattern(8, 3 << 20);
         let body = memory(&alice, &bytes).await;
         connection.put_object("photos", "large", &body, &[]).await.unwrap();

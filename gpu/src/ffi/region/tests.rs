@@ -1,6 +1,6 @@
-//! Memory of others, with the driver of `tests/driver/cuda.cpp`: a device whose memory ends the process that touches it by itself.
+//! Tests regions with the mock driver in `tests/driver/cuda.cpp`, whose device memory kills the process on direct access.
 //!
-//! A library is found by where the loader looks when a process starts, so the tests run in a process of their own.
+//! The loader's search path is fixed at process start, so the tests run in a child process.
 
 use std::fs::File;
 use std::io::Seek as _;
@@ -16,7 +16,7 @@ use super::*;
 use crate::ffi::context::Context;
 use crate::ffi::{Pinned, on_host};
 
-/// What a program has on the device.
+/// An application's device allocation.
 struct Allocation {
     context: Arc<Context>,
     start: u64,
@@ -33,7 +33,7 @@ impl Allocation {
         Self { context, start, bytes, is_freed: Arc::default() }
     }
 
-    /// Some of it, which ends before it does.
+    /// Returns a subrange, which must not outlive the allocation.
     fn part(&self, range: Range<usize>) -> BorrowedRange {
         BorrowedRange(self.start + range.start as u64, range.len())
     }
@@ -67,10 +67,10 @@ unsafe impl CudaMemory for Allocation {
     }
 }
 
-/// An address and a length, as anybody may name them.
+/// An arbitrary address and length, without ownership.
 struct BorrowedRange(u64, usize);
 
-// SAFETY: tests keep what is allocated there.
+// SAFETY: the tests keep any memory at that address allocated.
 unsafe impl CudaMemory for BorrowedRange {
     fn address(&self) -> u64 {
         self.0
@@ -153,7 +153,7 @@ fn dma_buf_exposes_the_same_bytes() {
     whole.write(0, &bytes).unwrap();
     let part = devices.region(BorrowedRange(whole.address() + 8_208, 9_000)).unwrap();
     let shared = part.share().unwrap();
-    // The driver of these tests says so where the range begins.
+    // The mock driver reports the start of the range as the file position.
     let mut file = File::from(shared.file);
     let begin = file.stream_position().unwrap() + shared.offset;
     let mut seen = vec![0; 9_000];

@@ -1,10 +1,8 @@
-//! Group 0: the cluster map, buckets, users and leases.
+//! Commands and queries of group 0, which holds the cluster map, buckets, users and leases.
 //!
-//! A change that requests are checked against (a bucket, a user) raises the [`ConfigVersion`] and is answered only after every
-//! index group has committed the fence with it; so a gateway that compares the version in an index group's answer with its
-//! own notices every change that was acknowledged before its request began, without asking group 0.
+//! A change that requests are authorised against (a bucket, a user) raises the [`ConfigVersion`], and is acknowledged only after every index group has committed its fence. A gateway that compares the version in an index group's response with its own therefore notices every change acknowledged before its request started, without querying group 0.
 
-#![allow(clippy::large_enum_variant)] // An answer lives from its decoder to whoever asked, and is never kept.
+#![allow(clippy::large_enum_variant)] // Responses are short-lived and never stored, so their size does not matter.
 
 mod config;
 mod identities;
@@ -41,373 +39,258 @@ use tenfour_types::{
 /// A change to group 0.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum ClusterCommand {
-    /// The first command of a cluster: who it is. Its index groups are 1 to `index_groups`, and its slots are dealt to them.
+    /// Creates the cluster, with index groups 1 to `index_groups`, and distributes the key slots among them.
     Bootstrap {
-        /// The new cluster.
         cluster: ClusterId,
-        /// How many index groups it has, at least 1.
+        /// Number of index groups; at least 1.
         index_groups: u16,
-        /// Its first user.
+        /// The first user.
         root: Option<User>,
     },
-    /// A node says that it is there, with its targets; repeated at every start. Puts it into the map, or updates it, as Up
-    /// (a node that is Out stays so, until `SetNodeState`). Refused as a whole when it lists another node's target; a target
-    /// of its own that was poisoned stays poisoned, and the others are registered.
+    /// Registers a node and its targets; sent at every start. Adds or updates the node in the map as Up, except that an Out node stays Out until `SetNodeState`. Rejected entirely if it lists another node's target. Poisoned targets stay poisoned, while the others are registered.
     RegisterNode {
-        /// The node.
         node: NodeId,
-        /// Where its shard service listens: fabric endpoints in order of preference.
+        /// Fabric endpoints of the node's shard service, in order of preference.
         endpoints: Vec<String>,
-        /// Its rack.
         rack: String,
-        /// Its targets and their weights (capacity in GiB, at least 1).
+        /// Targets and their weights (capacity in GiB, at least 1).
         targets: Vec<(TargetId, u32)>,
     },
-    /// The failure detector's verdict.
-    SetNodeState {
-        /// The node.
-        node: NodeId,
-        /// Up, Down or Out.
-        state: NodeState,
-    },
-    /// A target failed a flush or lost its folder: it is out of service for ever.
-    PoisonTarget {
-        /// The target.
-        target: TargetId,
-    },
-    /// Lays the placement groups over the targets that are registered; refused when they exist already.
+    /// Records the failure detector's decision.
+    SetNodeState { node: NodeId, state: NodeState },
+    /// Takes a target out of service permanently, after a failed flush or the loss of its directory.
+    PoisonTarget { target: TargetId },
+    /// Creates the placement groups over the registered targets. Rejected if they already exist.
     BuildGroups {
-        /// How many; `None` for the default of the map's size.
+        /// `None` selects the default for the size of the map.
         count: Option<u32>,
     },
-    /// A new bucket of a user.
     CreateBucket {
-        /// Its name.
         name: BucketName,
-        /// Its owner: a user's access key.
+        /// The owner's access key.
         owner: String,
-        /// For listings, milliseconds since 1970.
+        /// Milliseconds since the Unix epoch.
         created_ms: u64,
     },
-    /// Begins to remove a bucket: from the fence on, commits into this incarnation are refused. The reply is
-    /// [`ClusterDone::Closing`]; whoever closes a bucket that is closing already joins that round.
-    CloseBucket {
-        /// The incarnation.
-        bucket: BucketId,
-    },
-    /// Ends it: removed when it was found empty in every group, else opened again.
+    /// Starts deleting a bucket: after the fence, commits to this incarnation are rejected. The reply is [`ClusterDone::Closing`]. Closing a bucket that is already closing joins the current round.
+    CloseBucket { bucket: BucketId },
+    /// Finishes closing a bucket: removes it if every group found it empty, and otherwise reopens it.
     FinishCloseBucket {
-        /// The incarnation.
         bucket: BucketId,
-        /// The round of closing in which the groups were asked: what was found in an earlier round decides nothing.
+        /// The round of closing in which the groups were checked. Results from an earlier round are not accepted.
         round: u64,
         /// Whether every group found it empty after the fence.
         empty: bool,
     },
-    /// Creates a user, or changes the one of that access key. A new access key has at most `ACCESS_KEY_BYTES_MAX` bytes.
-    PutUser {
-        /// The user.
-        user: User,
-    },
-    /// Removes a user; its buckets stay, to be given to another.
-    RemoveUser {
-        /// Whose access key.
-        access_key: String,
-    },
-    /// A gateway wants a lease. Earlier leases of the same holder end with it, so that a gateway which was killed and comes
-    /// back under its name leaves nothing behind that is held for ever.
+    /// Creates or updates the user with this access key. A new access key has at most `ACCESS_KEY_BYTES_MAX` bytes.
+    PutUser { user: User },
+    /// Removes a user. Its buckets remain, to be reassigned.
+    RemoveUser { access_key: String },
+    /// Grants a lease to a gateway, and ends the holder's earlier leases, so that a gateway that restarts after a crash leaves nothing held forever.
     GrantLease {
-        /// The gateway's name, the same after every restart, and no other gateway's. An empty one takes nothing over: such a
-        /// lease lives until it is ended.
+        /// The gateway's name, which must be unique and stable across restarts. With an empty name no earlier lease is ended, and the new one lasts until it is ended explicitly.
         holder: String,
     },
-    /// A lease is over (its gateway ended, or is gone): from the fence on, commits under it are refused.
-    EndLease {
-        /// The lease.
-        lease: LeaseId,
-    },
-    /// An index group has committed all fences up to this one (internal: sent by the fence driver).
-    FenceDone {
-        /// The group.
-        group: MetaGroupId,
-        /// The fence's number.
-        number: u64,
-    },
-    /// A target was lost with its folder, and another one takes its place on the same node: which id that one has. The reply is
-    /// [`ClusterDone::Target`], and stays the same until that target was registered. With its registration the lost one is
-    /// poisoned, in one epoch, so that its slots move once.
+    /// Ends the lease of a gateway that has stopped or disappeared. After the fence, commits under it are rejected.
+    EndLease { lease: LeaseId },
+    /// Records that an index group has committed all fences up to `number` (internal: sent by the fence driver).
+    FenceDone { group: MetaGroupId, number: u64 },
+    /// Allocates the id of a target that replaces a lost one on the same node. The reply is [`ClusterDone::Target`], and stays the same until that target is registered. The registration poisons the lost target in the same epoch, so that its slots move only once.
     ReplaceTarget {
-        /// The node.
         node: NodeId,
-        /// Its lost target, or one that this one took the place of.
+        /// The lost target, or one that it had itself replaced.
         target: TargetId,
     },
-    /// Repair has found every shard of these slots on the target, by a map whose fences every index group had committed: what
-    /// held them before is needed no more. A slot that has moved since is left as it is.
+    /// Records that repair has found every shard of these slots on the target, using a map whose fences all index groups had committed, so their previous targets are no longer needed. Slots that have moved since are skipped.
     SlotsRepaired {
-        /// The target.
         target: TargetId,
-        /// The map's epoch.
+        /// Epoch of the map that repair used.
         epoch: Epoch,
-        /// Its slots.
         slots: Vec<(GroupId, ShardIndex)>,
     },
-    /// Gives this state of the metadata service a mark, in the place of another one: it changes nothing when that is not the one that is
-    /// there. The reply is [`ClusterDone::StateMark`], with the mark that is there then. Whoever puts an older state in the place of a
-    /// newer one has to give it a new mark before nodes speak to it.
+    /// Replaces the state mark, provided that the current one is `replaces`. The reply is [`ClusterDone::StateMark`], with the mark then in effect. A state that is restored over a newer one must get a new mark before nodes connect to it.
     SetStateMark {
-        /// The mark that is replaced; `None` when there is none yet.
+        /// The expected current mark; `None` if there is none yet.
         replaces: Option<u128>,
-        /// The new one.
         state_mark: StateMark,
     },
-    /// Everybody speaks this level: what it brought may be sent and stored from now on. A lower one changes nothing. The only command that
-    /// may come before `Bootstrap`, so that a new cluster has its level from the beginning.
-    RaiseLevel {
-        /// The level.
-        level: Level,
-    },
-    /// Somebody wants to take a backup of the metadata, and knows the number that was given out last; the reply is
-    /// [`ClusterDone::Backup`].
+    /// Raises the cluster's level, which enables that level's messages and formats. A lower level is ignored. This is the only command allowed before `Bootstrap`, so that a new cluster starts at its level.
+    RaiseLevel { level: Level },
+    /// Allocates a number for a metadata backup. The reply is [`ClusterDone::Backup`].
     BeginBackup {
-        /// That number: [`Backups::last_started`](super::Backups::last_started).
+        /// The last allocated number that the caller knows: [`Backups::last_started`](super::Backups::last_started).
         after: u64,
     },
-    /// The backup is whole on the disks.
-    FinishBackup {
-        /// Which.
-        backup: BackupInfo,
-    },
-    /// Every node reads and verifies all its shards, beginning now. The reply is [`ClusterDone::Scrub`].
+    /// Records that a backup is completely stored.
+    FinishBackup { backup: BackupInfo },
+    /// Requests that every node verify all its shards now. The reply is [`ClusterDone::Scrub`].
     Scrub,
-    /// Lets nodes in that have registered since the placement groups were laid, or ends their drain: slots move to them. All of
-    /// them in one epoch, so that slots move once.
-    AdmitNodes {
-        /// The nodes.
-        nodes: Vec<NodeId>,
-    },
-    /// Begins to empty a node: it serves what it holds until that is elsewhere.
-    DrainNode {
-        /// The node.
-        node: NodeId,
-    },
-    /// A node that was not let in yet takes the place of another, slot by slot, and the other is drained by that.
-    ReplaceNode {
-        /// The one that leaves.
-        from: NodeId,
-        /// Its successor.
-        to: NodeId,
-    },
-    /// Takes a node out of the map for ever; refused while a slot needs it.
-    RemoveNode {
-        /// The node.
-        node: NodeId,
-    },
-    /// Slots move to where they belong (internal: sent by the balancer). Refused when there is a newer map.
+    /// Admits nodes that registered after the placement groups were created, or cancels their drain, so that slots move to them. All are admitted in one epoch, so that slots move only once.
+    AdmitNodes { nodes: Vec<NodeId> },
+    /// Starts draining a node. It serves its shards until they have moved.
+    DrainNode { node: NodeId },
+    /// Replaces a node, slot by slot, with one that has not been admitted yet, which drains the old node.
+    ReplaceNode { from: NodeId, to: NodeId },
+    /// Removes a node from the map permanently. Rejected while any slot needs it.
+    RemoveNode { node: NodeId },
+    /// Moves slots to other targets (internal: sent by the balancer). Rejected if the map has changed.
     MoveSlots {
-        /// The epoch of the map by which it was decided.
+        /// Epoch of the map from which the moves were planned.
         epoch: Epoch,
-        /// Which, from where, and where to.
         moves: Vec<SlotMove>,
     },
-    /// No index group takes a commit any more that has shards on a drained node, once it is answered: whoever looks for some then finds
-    /// all that there will ever be. Refused while a slot needs the node; `AdmitNodes` ends it.
-    CloseNode {
-        /// The node.
-        node: NodeId,
-    },
-    /// How fast slots move from now on, when nothing is lost.
-    SetRebalanceRate {
-        /// The pace.
-        rate: RebalanceRate,
-    },
-    /// As `CreateBucket`, of a bucket that begins with settings.
+    /// Makes all index groups reject commits with shards on a drained node, so that a scan after the reply finds every shard that the node will ever hold. Rejected while any slot needs the node; undone by `AdmitNodes`.
+    CloseNode { node: NodeId },
+    /// Sets how fast slots move when no data is lost.
+    SetRebalanceRate { rate: RebalanceRate },
+    /// Like `CreateBucket`, with initial settings.
     CreateBucketWithSettings {
-        /// Its name.
         name: BucketName,
-        /// Its owner: a user's access key.
+        /// The owner's access key.
         owner: String,
-        /// For listings, milliseconds since 1970.
+        /// Milliseconds since the Unix epoch.
         created_ms: u64,
-        /// How it begins.
         settings: BucketSettings,
     },
-    /// Changes how a bucket treats its objects and who may use it.
-    ChangeBucket {
-        /// The incarnation.
-        bucket: BucketId,
-        /// What becomes of it.
-        change: BucketChange,
-    },
-    /// What time it is, by the clocks of most nodes (internal: sent by the leader). It never goes back.
+    /// Changes one of a bucket's settings.
+    ChangeBucket { bucket: BucketId, change: BucketChange },
+    /// Advances the cluster time, according to the clocks of most nodes (internal: sent by the leader). It never decreases.
     SetTime {
-        /// Milliseconds since 1970.
+        /// Milliseconds since the Unix epoch.
         now_ms: u64,
     },
-    /// Changes who there is and what they may do.
-    ChangeIdentities {
-        /// What becomes of them.
-        change: IdentityChange,
-    },
-    /// Deals a bucket's quota out to the index groups. Refused when it was dealt out anew since, or is another one by now.
-    /// Who gives a group more first sees to it that the others have given that up.
+    /// Changes IAM users, groups, roles and policies.
+    ChangeIdentities { change: IdentityChange },
+    /// Distributes a bucket's quota among the index groups. Rejected if the quota has been changed or redistributed in the meantime. Before raising one group's share, the caller must ensure that the others have given up theirs.
     DistributeQuota {
-        /// The incarnation.
         bucket: BucketId,
-        /// The quota that is dealt out.
         quota: Quota,
-        /// The dealing that it was decided by, as the groups tell it.
+        /// Revision of the distribution that this one is based on, as reported by the groups.
         revision: u64,
-        /// Of each group; one that is not named has no limit.
+        /// A group that is not listed has no limit.
         shares: Vec<(MetaGroupId, QuotaShare)>,
     },
-    /// Begins to split an index group in two: its replicas copy it, and then half of its keys become those of a new group. The reply is
-    /// [`ClusterDone::Group`].
-    SplitGroup {
-        /// The group.
-        group: MetaGroupId,
-    },
-    /// A replica has a copy of the group that is split, which follows it, or has lost it (internal: sent by the replica).
+    /// Starts splitting an index group: its replicas copy it, and half of its keys then pass to a new group. The reply is [`ClusterDone::Group`].
+    SplitGroup { group: MetaGroupId },
+    /// Reports that a replica has, or has lost, an up-to-date copy of the group being split (internal: sent by the replica).
     GroupCopied {
-        /// The group that is to come out of it.
+        /// The new group.
         group: MetaGroupId,
-        /// The replica.
         replica: u64,
-        /// Whether it has one.
         has_copy: bool,
     },
-    /// From now on half of the keys are the new group's (internal: sent by the leader). Does nothing unless all of these have their copies.
+    /// Hands half of the keys to the new group (internal: sent by the leader). Does nothing unless all `voters` have their copies.
     DivideGroup {
         /// The new group.
         group: MetaGroupId,
-        /// The replicas that vote in the one that is split.
+        /// The voters of the group being split.
         voters: BTreeSet<u64>,
     },
-    /// Neither group has rows of the other's keys any more (internal: sent by the leader).
+    /// Records that both groups have removed the rows of the other's keys (internal: sent by the leader).
     SplitDone {
         /// The new group.
         group: MetaGroupId,
     },
-    /// Gives up the split that is under way, as long as nothing is divided yet.
+    /// Cancels the current split, if the keys have not been divided yet.
     CancelSplit,
-    /// Groups with more objects are split by themselves.
+    /// Sets the object count above which groups are split automatically.
     LimitGroups {
-        /// How many; 0: none is split. `None`: as by default.
+        /// 0 disables automatic splitting; `None` restores the default.
         objects: Option<u64>,
     },
-    /// As `BeginBackup`, of a full one: it may take hours, and other backups become whole meanwhile.
-    BeginFullBackup {
-        /// As there.
-        after: u64,
-    },
-    /// As `FinishBackup`, of a full one or of an increment.
+    /// Like `BeginBackup`, for a full backup, which may take hours while other backups complete.
+    BeginFullBackup { after: u64 },
+    /// Like `FinishBackup`, for a full or incremental backup of a series.
     FinishSeriesBackup(FinishedBackup),
-    /// Begins to move an index group from one replica to another: the new one learns it, and then votes in the place of the old one. From the first
-    /// time on group 0 knows which replicas have which group.
+    /// Starts moving an index group between replicas: the new replica becomes a learner, and then replaces the old one as a voter. From the first move on, group 0 tracks which replicas host which group.
     MoveGroup {
-        /// The group.
         group: MetaGroupId,
-        /// The replica that leaves it.
+        /// The source replica.
         from: u64,
-        /// The replica that takes its place: a member of group 0.
+        /// The destination replica, which must be a member of group 0.
         to: u64,
     },
-    /// Who votes in an index group now (internal: sent by the leader). Ends the move that led there.
+    /// Records an index group's current voters, and ends the move that led to them (internal: sent by the leader).
     GroupLocated {
-        /// The group.
         group: MetaGroupId,
-        /// Its voters.
         replicas: BTreeSet<u64>,
-        /// The index of the entry of the group's log that made them its voters.
+        /// Index of the membership entry in the group's log.
         since: u64,
     },
-    /// Gives up the move that is under way, unless the new replica votes already.
+    /// Cancels the current move, unless the new replica is already a voter.
     CancelMove,
-    /// Whether index groups move by themselves to replicas that have fewer. Group 0 knows from then on which replicas have which group.
-    SpreadGroups {
-        /// Whether they do.
-        is_enabled: bool,
-    },
+    /// Enables or disables automatic moves of index groups to replicas that host fewer. From then on, group 0 tracks which replicas host which group.
+    SpreadGroups { is_enabled: bool },
 }
 
 /// The reply to a [`ClusterCommand`].
 pub type ClusterReply = Result<ClusterDone, ClusterRejection>;
 
-/// A change that happened.
+/// The result of a successful command.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum ClusterDone {
-    /// Nothing more to say.
     Done,
-    /// The map's epoch after it.
+    /// The map's epoch after the command.
     Epoch(Epoch),
-    /// The new bucket.
     Bucket(Bucket),
-    /// The new lease.
     Lease(LeaseId),
     /// The bucket is closing, in this round.
     Closing {
-        /// What [`ClusterCommand::FinishCloseBucket`] has to repeat.
+        /// Must be passed to [`ClusterCommand::FinishCloseBucket`].
         round: u64,
     },
-    /// The id of a target to be made.
+    /// The id for a replacement target.
     Target(TargetId),
-    /// The mark of this state.
+    /// The current state mark.
     StateMark(StateMark),
-    /// The number of a backup to be taken.
+    /// The number allocated to a backup.
     Backup(u64),
-    /// The number of the wish: it is fulfilled when every node's [`ScrubProgress::fulfilled`] has reached it.
+    /// The number of the scrub request, which is complete when every node's [`ScrubProgress::fulfilled`] has reached it.
     Scrub(u64),
-    /// The group that is to come by a split.
+    /// The group that a split will create.
     Group(MetaGroupId),
 }
 
-/// The mark of a state of the metadata service, by which nodes recognise it: all later states that grew out of it have it too. A
-/// service that lost everything and started over has another one, and so has one that was restored. Nodes delete no shard on the word
-/// of a state whose mark is not the one that they know.
+/// Identifies a lineage of metadata states to the nodes. A service that was restored, or that lost everything and started over, has a different mark. Nodes delete shards only on the authority of a state with the mark that they know.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct StateMark {
     /// Random.
     pub mark: u128,
-    /// An operator has said that it holds for all shards, also for those that were written under another mark.
+    /// Set by an operator to make this state authoritative for all shards, including those written under another mark.
     pub adopts_all: bool,
 }
 
-/// A bucket.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Bucket {
-    /// This incarnation of it.
+    /// Identifies this incarnation of the name.
     pub id: BucketId,
-    /// Its name.
     pub name: BucketName,
     /// The access key of its owner.
     pub owner: String,
-    /// For listings, milliseconds since 1970.
+    /// Milliseconds since the Unix epoch.
     pub created_ms: u64,
-    /// Open or closing.
     pub state: BucketState,
 }
 
-/// Whether a bucket takes requests.
+/// Whether a bucket accepts requests.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum BucketState {
-    /// It does.
     Open,
-    /// It is being removed.
+    /// The bucket is being deleted.
     Closing,
 }
 
-/// A user: one access key.
+/// A user with one access key.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct User {
-    /// The access key: the user's name in every request.
+    /// Identifies the user in requests.
     pub access_key: String,
-    /// The secret key, as SigV4 needs it.
+    /// Stored as is, because SigV4 needs it.
     pub secret_key: String,
-    /// For people.
     pub display_name: String,
-    /// A disabled user's requests are refused.
+    /// Requests of a disabled user are rejected.
     pub enabled: bool,
-    /// The administrator: may do everything to every bucket.
+    /// Root may do everything in every bucket.
     pub root: bool,
 }
 
@@ -426,57 +309,49 @@ impl std::fmt::Debug for User {
 pub enum ClusterQuery {
     /// Buckets, users and slots.
     Config,
-    /// The map, when it is newer than the one that the asker has.
+    /// The map, if it is newer than `known`.
     Map {
-        /// The asker's.
         known: Epoch,
     },
-    /// Who the cluster is and how it fares.
+    /// The cluster's identity and health.
     Status,
-    /// Buckets, users and slots, when they are newer than those that the asker has.
+    /// Buckets, users and slots, if they are newer than `known`.
     ConfigSince {
-        /// The asker's.
         known: ConfigVersion,
     },
-    /// The mark of this state.
     StateMark,
-    /// At which level the cluster is.
     Level,
     /// The backups of the metadata.
     Backups,
-    /// How fast slots move.
+    /// The rebalancing rate.
     Rebalancing,
-    /// Whether a lease is still there: asked by its holder every few seconds, and heard as a sign of life.
+    /// Whether a lease still exists. Its holder sends this every few seconds, and it also counts as a heartbeat.
     LeaseAlive {
-        /// The lease.
         lease: LeaseId,
     },
-    /// Which backups are older than this state.
+    /// Which backups predate the restore of this state.
     BackupsBefore,
     /// Whether a node was removed from the cluster.
     WasRemoved {
-        /// The node.
         node: NodeId,
     },
-    /// The numbers of nodes and targets that were removed, which are never used again.
+    /// The ids of removed nodes and targets, which are never reused.
     Removed,
-    /// Which index group is being split, and when one is.
+    /// The split in progress, and the threshold for automatic splits.
     Splits,
-    /// What has changed in the map since the asker's; all of it when that is long ago.
+    /// The map's changes since `known`, or the whole map if that is too old.
     MapSince {
-        /// The asker's.
         known: Epoch,
     },
-    /// How full the targets are, as their nodes have told last.
+    /// The targets' usage, as last reported by their nodes.
     Targets,
-    /// What has changed in buckets, users and slots since the asker's; all of them when that is long ago.
+    /// The changes to buckets, users and slots since `known`, or all of them if that is too old.
     ConfigChangesSince {
-        /// The asker's.
         known: ConfigVersion,
     },
     /// The backups of the metadata, and how they build on each other.
     BackupSeries,
-    /// Which replicas have which index group.
+    /// Which replicas host which index group.
     Locations,
     /// Asks the leader to commit the cluster time now, ahead of its regular interval. The time still comes from the nodes' clocks.
     RefreshTime,
@@ -494,49 +369,38 @@ pub enum ClusterQuery {
     ConfigSlots,
 }
 
-/// The answer to a [`ClusterQuery`].
+/// The response to a [`ClusterQuery`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum ClusterResponse {
-    /// To `Config`, and to `ConfigSince` when there is something newer.
+    /// For `Config`, and for `ConfigSince` if there is a newer version.
     Config(Arc<Config>),
-    /// To `Map`; `None` when the asker's is the newest.
+    /// `None` if the caller's map is the newest.
     Map(Option<Arc<ClusterMap>>),
-    /// To `Status`.
     Status(ClusterStatus),
-    /// To `ConfigSince`: what the asker has is the newest.
+    /// For `ConfigSince`: the caller's version is the newest.
     ConfigUpToDate,
-    /// To `StateMark`; `None` when it was not given one yet.
+    /// `None` if no mark has been set yet.
     StateMark(Option<StateMark>),
-    /// To `Level`.
     Level(LevelStatus),
-    /// To `Backups`.
     Backups(Backups),
-    /// To `Rebalancing`.
     Rebalancing(Rebalancing),
-    /// To `LeaseAlive`.
     LeaseAlive(bool),
-    /// To `BackupsBefore`: up to this number they may be; `None` when the state was never restored from one.
+    /// Backups up to this number may predate the restore; `None` if the state was never restored from a backup.
     BackupsBefore(Option<u64>),
-    /// To `WasRemoved`.
     WasRemoved(bool),
-    /// To `Removed`, in order.
+    /// Both lists are sorted.
     Removed {
-        /// Nodes.
         nodes: Vec<NodeId>,
-        /// Targets.
         targets: Vec<TargetId>,
     },
-    /// To `Splits`.
     Splits(Splits),
-    /// To `MapSince`: the steps from the asker's map to the newest. `Map` when there is none, or too many.
+    /// For `MapSince`: the deltas from the caller's map to the newest. `Map` is returned instead if there are none, or too many.
     MapChanges(Vec<Arc<MapDelta>>),
-    /// To `Targets`.
     Targets(Vec<TargetStatus>),
-    /// To `ConfigChangesSince`: the steps from the asker's, encoded, to the newest. `ConfigUpToDate` when there is none, `Config` when there are too many.
+    /// For `ConfigChangesSince`: the deltas from the caller's encoded config to the newest. `ConfigUpToDate` is returned instead if there are none, and `Config` if there are too many.
     ConfigChanges(Vec<Arc<Delta>>),
-    /// To `BackupSeries`.
     BackupSeries(BackupSeries),
-    /// To `Locations`; `None`: every replica has every group.
+    /// `None` if every replica hosts every group.
     Locations(Option<Locations>),
     /// To `RefreshTime`: the request was noted, and the commit follows.
     TimeRequested,
@@ -547,100 +411,94 @@ pub enum ClusterResponse {
     ConfigIsPaged,
 }
 
-/// What an operator says of how fast slots move when nothing is lost.
+/// The operator's limits on slot moves when no data is lost.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct RebalanceRate {
-    /// Slots that may be on their way at once; 0: no more begin to move. `None`: by the size of the table.
+    /// Maximum number of slots moving at once. 0 starts no new moves; `None` derives it from the size of the table.
     pub slots: Option<u32>,
-    /// Bytes a second that each node reads for it, 0 for as many as it can; `None`: what its configuration says.
+    /// Read rate limit per node. 0 means unlimited; `None` uses the node's configuration.
     pub bytes_per_second: Option<u64>,
 }
 
-/// How slots move when nothing is lost.
+/// The configured and the observed rebalancing rate.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Rebalancing {
-    /// What the operator said.
+    /// The operator's limits.
     pub pace: RebalanceRate,
-    /// Bytes a second that came to be where they belong, over the last minute; `None` while that is not known.
+    /// Rate at which data has reached its new targets over the last minute, if known.
     pub bytes_per_second: Option<u64>,
 }
 
 /// How group 0 sees the cluster.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct ClusterStatus {
-    /// The cluster.
     pub cluster: ClusterId,
     /// The newest map.
     pub map: Arc<ClusterMap>,
-    /// The leases that live, with their holders.
+    /// Live leases, with their holders.
     pub leases: Vec<(LeaseId, String)>,
     /// Index groups that have not yet committed the newest fence.
     pub fences_pending: Vec<MetaGroupId>,
-    /// Milliseconds since each node was last heard of by the leader.
+    /// Time since the leader last heard from each node.
     pub silent_ms: BTreeMap<NodeId, u64>,
-    /// Nodes that are up and have been silent for longer than they should: they may be slow, or about to be called down.
+    /// Nodes that are up but overdue: they may be slow, or about to be marked down.
     pub suspected: Vec<NodeId>,
-    /// What each node that repairs has told of it last.
+    /// The last reported progress of each node that is repairing.
     pub repair: BTreeMap<NodeId, RepairProgress>,
-    /// What each node has told last of the garbage that it collects.
+    /// Each node's last reported garbage collection progress.
     pub collect: BTreeMap<NodeId, GcProgress>,
-    /// What each node has told of its scrubbing last.
+    /// Each node's last reported scrub progress.
     pub scrub: BTreeMap<NodeId, ScrubProgress>,
-    /// Milliseconds since the holder of each lease was last heard of, or since the leader listens.
+    /// Time since the leader last heard from each lease's holder, or since it became leader.
     pub holders_silent_ms: BTreeMap<LeaseId, u64>,
-    /// What each node has told of its targets last.
+    /// Each node's last reported target status.
     pub targets: BTreeMap<NodeId, Vec<TargetStatus>>,
-    /// The disks that each node did not serve when it was heard of last, and why.
+    /// The disks that each node last reported as offline.
     pub disks_out: BTreeMap<NodeId, Vec<OfflineDisk>>,
-    /// How long the disks of each node take, as it has told last.
+    /// Each node's last reported disk latencies.
     pub figures: BTreeMap<NodeId, Vec<DiskMetrics>>,
 }
 
 impl ClusterStatus {
-    /// The leases of gateways, with their names.
+    /// Returns the gateways' leases and names.
     pub fn gateways(&self) -> impl Iterator<Item = (LeaseId, &str)> {
         let leases = self.leases.iter().map(|(lease, holder)| (*lease, holder.as_str()));
         leases.filter(|(_, holder)| *holder != BACKUP_HOLDER)
     }
 
-    /// The lease that keeps readable what the newest backup names.
+    /// Returns the lease that keeps the newest backup's data readable.
     pub fn backup_lease(&self) -> Option<LeaseId> {
         self.leases.iter().find(|(_, holder)| holder == BACKUP_HOLDER).map(|(lease, _)| *lease)
     }
 }
 
-/// What a node sends the leader of group 0 every `NODE_HEARTBEAT_MS`. Not a Raft entry: only a change of state becomes one.
+/// Sent by a node to the leader of group 0 every `NODE_HEARTBEAT_MS`. Heartbeats are not Raft entries; only changes of state are.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Heartbeat {
-    /// The node.
     pub node: NodeId,
-    /// The epoch it follows.
+    /// Epoch of the node's map.
     pub epoch: Epoch,
-    /// Targets that it had to take out of service.
+    /// Targets that the node has taken out of service.
     pub poisoned: Vec<TargetId>,
-    /// How far its repair is.
     pub repair: RepairProgress,
-    /// What its garbage collection has done.
     pub collect: GcProgress,
-    /// How far its scrubbing is.
     pub scrub: ScrubProgress,
-    /// Not all its targets are open. Leaders of earlier versions do not know that, and call it up.
+    /// Not all of the node's targets are open yet. Leaders of earlier versions ignore this, and mark the node as up.
     pub is_opening: bool,
-    /// How its targets are, and how full.
     pub targets: Vec<TargetStatus>,
-    /// Those of them that it does not serve now, and why. Earlier versions do not say.
+    /// Targets that the node is not serving. Not sent by earlier versions.
     pub disks_out: Vec<OfflineDisk>,
-    /// What its clock shows, milliseconds since 1970. Earlier versions do not say: 0.
+    /// The node's clock, in milliseconds since the Unix epoch; 0 from earlier versions.
     pub clock_ms: u64,
-    /// How long its disks take. Earlier versions do not say.
+    /// Disk latencies. Not sent by earlier versions.
     pub metrics: Vec<DiskMetrics>,
 }
 
-/// What the leader answers to a [`Heartbeat`].
+/// The leader's response to a [`Heartbeat`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct HeartbeatResponse {
-    /// The epoch that it knows.
+    /// Epoch of the leader's map.
     pub epoch: Epoch,
-    /// The last wish that everything be read ([`ClusterCommand::Scrub`]); 0 when there was none.
+    /// Number of the latest [`ClusterCommand::Scrub`] request; 0 if there was none.
     pub scrub: u64,
 }

@@ -1,14 +1,13 @@
-//! What processes of earlier levels read: structs that have grown at their end since, without what was added.
+//! Encodings for processes of earlier levels, which omit the fields that were appended later.
 //!
-//! postcard does not say what it holds, and the first level refuses what is longer than it knows. Who speaks a later one takes both
-//! (`Frame::decode_extensible`), so what the first level sends needs nothing here. The tests hold the bytes that it sent and expected.
+//! postcard is not self-describing, and level 1 rejects trailing bytes. Later levels accept both forms (`Frame::decode_extensible`), so messages from level 1 need no conversion. The tests pin the bytes that level 1 sent and expected.
 
 use crate::api::ClusterResponse;
 use crate::api::cluster::{ClusterStatus, Heartbeat, HeartbeatResponse};
 use serde::{Serialize, Serializer};
 use tenfour_types::Level;
 
-/// A value as a process reads it that speaks this level.
+/// Serializes a value in the format of the given level.
 pub struct AtLevel<'a, T>(pub Level, pub &'a T);
 
 impl Serialize for AtLevel<'_, Heartbeat> {

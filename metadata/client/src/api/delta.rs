@@ -1,26 +1,26 @@
-//! What changed from one string of bytes to another: the encoded value of before and after, whatever is in it.
+//! Binary deltas between two encodings of a value, independent of its type.
 //!
-//! Invariant: [`Delta::apply`] gives exactly the later bytes, or nothing.
+//! Invariant: [`Delta::apply`] returns exactly the new bytes, or `None`.
 
 use serde::{Deserialize, Serialize};
 use std::collections::HashMap;
 use std::fmt;
 use tenfour_types::limits::{DIGEST_BYTES, MESSAGE_BYTES_MAX};
 
-/// Bytes that are looked for among the earlier ones at a time. Shorter repetitions are sent.
+/// Size of the windows that are matched against the old bytes. Shorter matches are sent literally.
 const WINDOW_BYTES: usize = 32;
 
-/// The step from some bytes to later ones.
+/// The difference between two byte strings.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Delta {
     parts: Vec<DeltaOp>,
-    /// Of the later bytes.
+    /// Digest of the new bytes.
     digest: [u8; DIGEST_BYTES],
 }
 
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 enum DeltaOp {
-    /// Of the earlier bytes.
+    /// Copy a range of the old bytes.
     Copy {
         first: u32,
         bytes: u32,
@@ -28,7 +28,7 @@ enum DeltaOp {
     Insert(Vec<u8>),
 }
 
-/// What it carries may be secret.
+/// Omits the content, which may include secrets.
 impl fmt::Debug for Delta {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Delta").field("parts", &self.parts.len()).finish_non_exhaustive()
@@ -42,7 +42,7 @@ impl Delta {
         let offsets: HashMap<&[u8], usize> =
             windows.map(|(number, window)| (window, number * WINDOW_BYTES)).collect();
         let (mut parts, mut literal) = (Vec::new(), Vec::new());
-        // Where the next bytes would be if nothing had moved.
+        // `expected` is the offset in `old` at which the next bytes are, unless they have moved.
         let (mut rest, mut expected) = (new, 0);
         while let Some((first, tail)) = rest.split_first() {
             let offset: Option<usize> =
@@ -72,7 +72,7 @@ impl Delta {
         Self { parts, digest: digest(new) }
     }
 
-    /// The later bytes; `None` when these are not the earlier ones.
+    /// Returns the new bytes, or `None` if `old` is not the delta's base.
     pub fn apply(&self, old: &[u8]) -> Option<Vec<u8>> {
         let mut new: Vec<u8> = Vec::with_capacity(old.len());
         for part in &self.parts {
@@ -83,7 +83,7 @@ impl Delta {
                 }
                 DeltaOp::Insert(bytes) => bytes,
             };
-            // No few words make a long string.
+            // Limit the output, so that a small delta cannot exhaust memory.
             if new.len() + bytes.len() > MESSAGE_BYTES_MAX {
                 return None;
             }
@@ -93,7 +93,7 @@ impl Delta {
     }
 }
 
-/// How many bytes of `old` from a place on are those that `new` begins with.
+/// Returns the length of the common prefix of `old[offset..]` and `new`.
 fn common_prefix_len(old: &[u8], offset: usize, new: &[u8]) -> usize {
     let old: &[u8] = old.get(offset..).unwrap_or_default();
     old.iter().zip(new).take_while(|(old, new)| old == new).count()

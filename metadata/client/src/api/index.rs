@@ -1,4 +1,4 @@
-//! Groups 1..n: objects, uploads and the stripe table.
+//! Commands and queries of the index groups (1..n), which hold objects, uploads and the stripe table.
 
 mod lifecycle;
 mod rejection;
@@ -31,226 +31,157 @@ use tenfour_types::{
 /// A change to an index group.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum IndexCommand {
-    /// Makes `manifest` the object, its stripes known, in one step. The manifest's body is extents of `stripes`.
+    /// Atomically stores `manifest` as the object, and adds its stripe rows. The manifest's body consists of extents of `stripes`.
     PutObject {
-        /// Its bucket.
         bucket: BucketId,
-        /// Its key.
         key: ObjectKey,
-        /// What must hold of the object that is there.
         precondition: Precondition,
         /// The new version; its `version` is the command's id.
         manifest: Manifest,
-        /// The stripes that its extents name.
+        /// The stripes that the extents reference.
         stripes: Vec<StripeRow>,
     },
-    /// Removes the object, if there is one (S3: deleting what is not there succeeds).
-    DeleteObject {
-        /// Its bucket.
-        bucket: BucketId,
-        /// Its key.
-        key: ObjectKey,
-        /// What must hold of the object that is there.
-        precondition: Precondition,
-    },
-    /// Begins a multipart upload; its id is the command's.
+    /// Deletes the object. As in S3, deleting a missing object succeeds.
+    DeleteObject { bucket: BucketId, key: ObjectKey, precondition: Precondition },
+    /// Starts a multipart upload, whose id is the command's id.
     CreateUpload {
-        /// Its bucket.
         bucket: BucketId,
-        /// Its key.
         key: ObjectKey,
-        /// What the object will carry.
+        /// Headers of the future object.
         headers: Headers,
         /// The checksum that the client announced: its kind and whether it is of the whole object.
         checksum: Option<(ChecksumKind, bool)>,
-        /// For listings, milliseconds since 1970.
         created_ms: u64,
     },
-    /// A part has arrived, in place of an earlier one of its number.
+    /// Stores a part, replacing any earlier one with the same number.
     PutPart {
-        /// Its bucket.
         bucket: BucketId,
-        /// Its key.
         key: ObjectKey,
-        /// Its upload.
         upload: UploadId,
         /// The part; its `version` is the command's id.
         part: Part,
-        /// The stripes that its extents name.
+        /// The stripes that the extents reference.
         stripes: Vec<StripeRow>,
     },
-    /// Makes the upload's parts the object. The manifest's body names parts by number and version, all of which must be the
-    /// upload's current ones; the upload's other parts are let go. Completing again what was completed returns the first reply.
+    /// Completes an upload. The manifest's body lists parts by number and version, all of which must be current; the upload's other parts are released. Completing it again returns the first reply.
     CompleteUpload {
-        /// Its bucket.
         bucket: BucketId,
-        /// Its key.
         key: ObjectKey,
-        /// The upload.
         upload: UploadId,
-        /// What must hold of the object that is there.
         precondition: Precondition,
         /// The new version; its `version` is the command's id.
         manifest: Manifest,
     },
-    /// Lets the upload and its parts go.
-    AbortUpload {
-        /// Its bucket.
-        bucket: BucketId,
-        /// Its key.
-        key: ObjectKey,
-        /// The upload.
-        upload: UploadId,
-    },
-    /// A decision of group 0 reaches this group (internal: sent by the fence driver). Fences are numbered; one that was
-    /// committed already changes nothing.
+    /// Aborts an upload, and releases its parts.
+    AbortUpload { bucket: BucketId, key: ObjectKey, upload: UploadId },
+    /// Applies a decision of group 0 (internal: sent by the fence driver). Fences are numbered, and repeating one has no effect.
     Fence {
-        /// Its number in group 0.
+        /// The fence's sequence number in group 0.
         number: u64,
-        /// What was decided.
         fence: Fence,
     },
-    /// A gateway's progress: replies below it are forgotten, and what was replaced before every reader's floor is let go.
-    Watermark {
-        /// Whose.
-        lease: LeaseId,
-        /// How far.
-        watermark: Watermark,
-    },
-    /// Repair has stored shards at home that were elsewhere, or lost: their overrides go. Sent by a node under no lease, and not
-    /// recorded: a shard whose override is another one by now, or whose slot has moved since, is left as it is.
+    /// Advances a lease's watermark: replies below it are discarded, and data replaced before every reader's floor is released.
+    Watermark { lease: LeaseId, watermark: Watermark },
+    /// Removes the overrides of shards that repair has stored at their home. Sent by a node without a lease, and its reply is not recorded. A shard is skipped if its override has changed or its slot has moved since.
     BringHome {
-        /// The epoch of the map that says where home is: no later than the one that this group was fenced to.
+        /// Epoch of the map that defines the homes; no later than the epoch that this group is fenced to.
         epoch: Epoch,
-        /// The shards.
         shards: Vec<DisplacedShard>,
     },
-    /// The next rows of the stripe table are taken into the secondary index, by [`StripeSelector`] (internal: the group's leader sends it until all are).
-    ListStripes {
-        /// At most so many.
-        limit: u32,
-    },
-    /// Repair has stored shards that are away from home on other targets, since too many of their stripe were on one node: their overrides name these
-    /// from now on. As with `BringHome`, a shard whose override is another one by now is left as it is.
+    /// Adds the next stripe rows to the secondary index for [`StripeSelector`] (internal: repeated by the group's leader until the index is complete).
+    ListStripes { limit: u32 },
+    /// Updates the overrides of shards that repair has moved to other targets, because one node held too many shards of their stripe. As with `BringHome`, a shard whose override has changed is skipped.
     SpreadShards {
-        /// The shards, and where they are now.
+        /// The shards, and their new targets.
         shards: Vec<(DisplacedShard, TargetId)>,
     },
-    /// As `PutObject`, of an object that has attributes, or whose bucket keeps versions.
+    /// Like `PutObject`, for an object with attributes or in a versioned bucket.
     PutVersion {
-        /// Its bucket.
         bucket: BucketId,
-        /// Its key.
         key: ObjectKey,
-        /// What must hold of the current object.
         precondition: Precondition,
         /// The new version; its `version` is the command's id.
         manifest: Manifest,
-        /// The stripes that its extents name.
+        /// The stripes that the extents reference.
         stripes: Vec<StripeRow>,
-        /// What becomes of the version before, and what the new one has beside its bytes.
         new: NewVersion,
     },
-    /// As `CompleteUpload`, of the same objects as `PutVersion`.
+    /// Like `CompleteUpload`, for an object with attributes or in a versioned bucket.
     CompleteVersion {
-        /// Its bucket.
         bucket: BucketId,
-        /// Its key.
         key: ObjectKey,
-        /// The upload.
         upload: UploadId,
-        /// What must hold of the current object.
         precondition: Precondition,
         /// The new version; its `version` is the command's id.
         manifest: Manifest,
-        /// As of `PutVersion`.
         new: NewVersion,
     },
-    /// Deletes the object, which leaves a marker where the bucket keeps versions; or one version for ever.
+    /// Deletes the object, which adds a delete marker in a versioned bucket, or permanently deletes one version.
     DeleteVersion {
-        /// Its bucket.
         bucket: BucketId,
-        /// Its key.
         key: ObjectKey,
-        /// The version that goes for ever; `None`: the object is deleted.
+        /// The version to delete permanently; `None` deletes the object.
         version: Option<VersionRef>,
-        /// What must hold of the version that is named, or of the current object.
+        /// Conditions on the named version, or on the current object.
         conditions: Conditions,
-        /// How the marker becomes a version.
+        /// Version parameters of the delete marker.
         marker: NewVersion,
-        /// When, for the marker: milliseconds since 1970.
+        /// The marker's timestamp, in milliseconds since the Unix epoch.
         deleted_ms: u64,
-        /// Retention in governance mode does not hold it.
+        /// Whether to bypass governance-mode retention.
         bypass_governance: bool,
     },
-    /// Changes what belongs to a version beside its bytes.
+    /// Changes a version's attributes.
     ChangeAttributes {
-        /// Its bucket.
         bucket: BucketId,
-        /// Its key.
         key: ObjectKey,
-        /// Which version; `None` for the current object.
+        /// `None` selects the current object.
         version: Option<VersionRef>,
-        /// What becomes of it.
         change: AttributeChange,
-        /// Who is to be told.
+        /// The event to record, if any.
         notice: Option<EventNotification>,
     },
-    /// Events have been delivered to a target or given up, and are forgotten. Sent by a gateway under no lease, and not recorded: repeated, it changes nothing.
+    /// Removes events that were delivered or dropped. Sent by a gateway without a lease; it is idempotent, so its reply is not recorded.
     ForgetEvents {
-        /// The target's name.
         target: String,
-        /// Those below this number.
+        /// Events below this number are removed.
         below: u64,
-        /// Why the next one could not be delivered; empty when nothing is wrong.
+        /// The error of the next event's delivery; empty if there was none.
         error: String,
-        /// Those of them that were given up, and not delivered.
+        /// Those of the removed events that were dropped rather than delivered.
         dropped: Vec<u64>,
     },
-    /// How far lifecycle is with this group's rows. Sent by a gateway under no lease, and not recorded: it changes nothing when a later
-    /// round is known.
+    /// Records the progress of this group's lifecycle scan. Sent by a gateway without a lease, and its reply is not recorded. Ignored if later progress is already known.
     RecordLifecycle(LifecycleRound),
-    /// The next rows are counted to what their buckets hold (internal: the group's leader sends it until all are).
+    /// Adds the next rows to their buckets' usage (internal: repeated by the group's leader until all are counted).
     CountUsage {
-        /// At most about so many.
+        /// Approximate maximum number of rows.
         limit: u32,
     },
-    /// The bytes of a version were stored again, and lie there from now on; nothing else of it changes. Refused when they are not where they were read.
+    /// Rebinds a version to a new copy of its data, changing nothing else. Rejected if its extents are no longer `from`.
     Repack {
-        /// Its bucket.
         bucket: BucketId,
-        /// Its key.
         key: ObjectKey,
-        /// Which version.
         version: VersionRef,
-        /// Where they were read.
+        /// The extents that were read.
         from: Vec<Extent>,
-        /// Where they are now: as many.
+        /// The new extents, with the same number of bytes.
         to: Vec<Extent>,
         /// The stripes that `to` names.
         stripes: Vec<StripeRow>,
     },
-    /// The next rows of the keys that are to leave with a split are counted to what their buckets hold of them (internal: sent by the group's leader).
+    /// Counts the usage of the next rows whose keys will leave in a split (internal: sent by the group's leader).
     CountLeaving {
-        /// At most about so many.
+        /// Approximate maximum number of rows.
         limit: u32,
     },
-    /// The next rows of keys that are another group's since a split are removed (internal: sent by the group's leader).
+    /// Removes the next rows whose keys belong to another group after a split (internal: sent by the group's leader).
     Trim {
-        /// Look at so many at most.
+        /// Maximum number of rows to scan.
         limit: u32,
     },
     /// Rebinds a plaintext version to an encrypted copy of its bytes. Its id, ETag, dates, parts and other attributes stay, and no event is recorded.
-    Encrypt {
-        /// Its bucket.
-        bucket: BucketId,
-        /// Its key.
-        key: ObjectKey,
-        /// Which version.
-        version: VersionRef,
-        /// The new bytes.
-        copy: EncryptedCopy,
-    },
+    Encrypt { bucket: BucketId, key: ObjectKey, version: VersionRef, copy: EncryptedCopy },
 }
 
 /// The ciphertext of a version, durable but not yet committed.
@@ -269,9 +200,7 @@ pub struct EncryptedCopy {
 /// A shard that has an override.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct DisplacedShard {
-    /// Its stripe.
     pub stripe: StripeId,
-    /// Which of the 14.
     pub index: ShardIndex,
     /// The target that its override names.
     pub target: TargetId,
@@ -280,148 +209,129 @@ pub struct DisplacedShard {
 /// A decision of group 0.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Fence {
-    /// Buckets or users changed: commands authorised by an earlier version are looked at again.
+    /// Buckets or users changed. Commands authorised under an earlier version must be authorised again.
     Config(ConfigVersion),
-    /// A new map: shards written by an earlier one whose slot moved become overrides. Its moves came in `Moves` before it.
+    /// A new map epoch. Shards written under an earlier one get overrides if their slot has moved. The moves precede it in `Moves` fences.
     Epoch(Epoch),
-    /// Some of the slots that move with an epoch; its `Epoch` follows.
+    /// A batch of an epoch's slot moves, followed by its `Epoch` fence.
     Moves {
-        /// The epoch.
         epoch: Epoch,
         /// At most [`MOVES_MAX`] of its moves.
         moves: Vec<SlotMove>,
     },
     /// The metadata group of each of the 1,024 key slots.
     Slots(Vec<MetaGroupId>),
-    /// A lease began.
     LeaseGranted(LeaseId),
-    /// A lease is dead: commits under it are refused.
+    /// Commits under the lease are rejected from now on.
     LeaseEnded(LeaseId),
-    /// A bucket's incarnation is closing: commits into it are refused.
+    /// The bucket is closing, and commits to it are rejected.
     BucketClosed(BucketId),
-    /// It was not empty: commits are taken again.
+    /// The bucket was not empty, and accepts commits again.
     BucketReopened(BucketId),
-    /// It is removed for ever.
+    /// The bucket was deleted.
     BucketRemoved(BucketId),
-    /// Commits that have shards on these targets are refused: they were written by a map in which the targets had slots.
+    /// Commits with shards on these targets are rejected; they were written under a map in which the targets still had slots.
     TargetsClosed(Vec<TargetId>),
-    /// They are taken again.
+    /// Reverses `TargetsClosed`.
     TargetsOpened(Vec<TargetId>),
-    /// What time it is, by most machines of the cluster: milliseconds since 1970. It never goes back.
+    /// The cluster time, according to most machines, in milliseconds since the Unix epoch. It never decreases.
     Time(u64),
-    /// How much of a bucket's quota each group has: commits beyond that are refused.
+    /// Each group's share of a bucket's quota. Commits that exceed the share are rejected.
     QuotaShares {
-        /// The bucket.
         bucket: BucketId,
-        /// Rises with every dealing.
+        /// Incremented by every redistribution.
         revision: u64,
-        /// Of each group; one that is not named has no limit.
+        /// A group that is not listed has no limit.
         shares: Vec<(MetaGroupId, QuotaShare)>,
     },
-    /// Some of a group's keys are to become those of a new one.
+    /// Some of the parent's keys will move to a new group.
     SplitStarted {
-        /// The group.
         parent: MetaGroupId,
-        /// The new one.
         child: MetaGroupId,
         /// The key slots that leave, in order.
         slots: Vec<u16>,
     },
-    /// They stay.
+    /// The split was cancelled, and the keys stay.
     SplitCancelled {
-        /// The group.
         parent: MetaGroupId,
     },
-    /// They are the new one's from here on: the parent refuses them.
+    /// The keys now belong to the child, and the parent rejects them.
     Split {
-        /// The group.
         parent: MetaGroupId,
-        /// The new one.
         child: MetaGroupId,
         /// The metadata group of each of the 1,024 key slots, from now on.
         slots: Vec<MetaGroupId>,
-        /// The version of buckets and users that tells of it.
+        /// The config version that announces the split.
         since: ConfigVersion,
     },
 }
 
-/// Most moves of one fence: a Raft entry with them stays far below its limit.
+/// Maximum number of moves per fence, which keeps its Raft entry far below the size limit.
 pub const MOVES_MAX: usize = 16 << 10;
 
-/// A slot of a placement group that has another target from some epoch on.
+/// The reassignment of a placement group's slot to another target.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct SlotMove {
-    /// The placement group.
     pub group: GroupId,
-    /// Its slot.
     pub index: ShardIndex,
-    /// The target before the epoch.
     pub from: TargetId,
-    /// The target since.
     pub to: TargetId,
 }
 
-/// How far a gateway is, in one index group.
+/// A gateway's progress in one index group.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Watermark {
     /// Every command of the lease below this sequence is decided, and its reply was seen.
     pub commands_below: u64,
-    /// Every stripe of the lease below this counter is committed or given up.
+    /// Every stripe of the lease below this counter is committed or abandoned.
     pub stripes_below: u64,
     /// Every read of the lease that saw this group at a log index below this one has ended.
     pub reads_below: u64,
 }
 
-/// What must hold of the object that is there when a write is applied.
+/// A condition on the existing object, checked when a write is applied.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub enum Precondition {
-    /// Anything.
     #[default]
     None,
-    /// `If-None-Match: *`: there is none.
+    /// `If-None-Match: *`: the object must not exist.
     Absent,
-    /// `If-Match`: it has one of these ETags.
+    /// `If-Match`: the object must have one of these ETags.
     Match(Vec<ETag>),
-    /// `If-Match: *`: there is one.
+    /// `If-Match: *`: the object must exist.
     Present,
-    /// It is exactly this version.
+    /// The object must be exactly this version.
     Version(CommandId),
 }
 
-/// The reply to an [`IndexCommand`]; kept for a repeated command.
+/// The reply to an [`IndexCommand`]. It is stored, so that a retransmitted command gets the same reply.
 pub type IndexReply = Result<IndexDone, IndexRejection>;
 
-/// A change that happened.
+/// The result of a successful command.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum IndexDone {
-    /// Nothing more to say.
     Done,
-    /// `DeleteObject`: whether there was one.
+    /// For `DeleteObject`.
     Deleted {
-        /// Whether there was one.
         existed: bool,
     },
-    /// `CompleteUpload`: the version that the object has (the first one, if it was completed before).
+    /// For `CompleteUpload`: the object's version, which is the original one if the upload was already completed.
     Completed {
-        /// The version.
         version: CommandId,
-        /// Its ETag.
         etag: ETag,
     },
     /// `PutVersion` and `ChangeAttributes`: the version.
     Version(VersionId),
     /// `CompleteVersion`: as `Completed`.
     CompletedVersion {
-        /// The version.
         version: CommandId,
-        /// Its ETag.
         etag: ETag,
-        /// What clients call it.
+        /// The S3 version id.
         id: VersionId,
     },
     /// `DeleteVersion`.
     VersionDeleted {
-        /// The marker that was made, or the version that is gone; `None` when there was none.
+        /// The new delete marker or the deleted version; `None` if there was neither.
         id: Option<VersionId>,
         /// Whether that is a marker.
         is_marker: bool,
@@ -435,197 +345,127 @@ pub struct Part {
     pub number: u32,
     /// The command that committed it.
     pub version: CommandId,
-    /// Its length.
     pub size: u64,
     /// The MD5 of its bytes.
     pub etag: ETag,
-    /// What was verified or computed on the way in.
+    /// Checksums verified or computed during the upload.
     pub checksums: Vec<Checksum>,
-    /// For listings, milliseconds since 1970.
+    /// Milliseconds since the Unix epoch.
     pub modified_ms: u64,
-    /// Where its bytes are.
     pub extents: Vec<Extent>,
 }
 
 /// A linearizable read of an index group.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum IndexQuery {
-    /// An object's manifest, and where the bytes of a range are.
+    /// An object's manifest, and the segments of a byte range.
     Object {
-        /// Its bucket.
         bucket: BucketId,
-        /// Its key.
         key: ObjectKey,
-        /// Segments that overlap this range of object bytes (first, past the last) are wanted; `None` for HEAD.
+        /// The half-open byte range whose segments are returned; `None` for HEAD.
         range: Option<(u64, u64)>,
     },
-    /// More segments of a version that was read before, also when it has been replaced since (until the reader's watermark passes).
+    /// Further segments of a version that is being read, even if it has been replaced since (until the reader's watermark passes).
     Segments {
-        /// Its bucket.
         bucket: BucketId,
-        /// Its key.
         key: ObjectKey,
-        /// Which version.
         version: CommandId,
-        /// The range, first and past the last.
+        /// A half-open byte range.
         range: (u64, u64),
     },
     /// One page of a listing, of this group's keys only.
     List(ListRequest),
-    /// Uploads in progress, of this group's keys only: those after (key, upload), at most `limit` and `LIST_KEYS_MAX`. Of their
-    /// headers they have the storage class alone.
-    Uploads {
-        /// The bucket.
-        bucket: BucketId,
-        /// Keys that begin with this.
-        prefix: String,
-        /// After this one.
-        after: Option<(String, Option<UploadId>)>,
-        /// At most.
-        limit: u32,
-    },
-    /// One upload with its parts after a number, at most `limit`.
-    Parts {
-        /// The bucket.
-        bucket: BucketId,
-        /// The key.
-        key: ObjectKey,
-        /// The upload.
-        upload: UploadId,
-        /// After this number.
-        after: u32,
-        /// At most.
-        limit: u32,
-    },
+    /// This group's uploads in progress after (key, upload), up to `limit` and `LIST_KEYS_MAX`. Of their headers, only the storage class is returned.
+    Uploads { bucket: BucketId, prefix: String, after: Option<(String, Option<UploadId>)>, limit: u32 },
+    /// An upload, with up to `limit` of its parts after part number `after`.
+    Parts { bucket: BucketId, key: ObjectKey, upload: UploadId, after: u32, limit: u32 },
     /// Whether the bucket holds no object and no upload in this group.
-    IsEmpty {
-        /// The bucket.
-        bucket: BucketId,
-    },
-    /// Stripe rows in the order of their ids, for checks and repair. There are no more when fewer come than `limit` and
-    /// [`STRIPES_MAX`].
-    Stripes {
-        /// After this one.
-        after: Option<StripeId>,
-        /// At most.
-        limit: u32,
-    },
-    /// An object's manifest, and where the bytes of one of its parts are. The manifest's body names this part
-    /// alone, or none when there is no such part; of an object that was not uploaded in parts it is left out as ever, and
-    /// the segments are those of all its bytes.
+    IsEmpty { bucket: BucketId },
+    /// Stripe rows in id order, for checks and repair. A result shorter than both `limit` and [`STRIPES_MAX`] is the last.
+    Stripes { after: Option<StripeId>, limit: u32 },
+    /// An object's manifest, and the segments of one part. The manifest's body lists only this part, or none if it does not exist. For an object that was not uploaded in parts, the body is omitted as usual, and the segments cover all its bytes.
     ObjectPart {
-        /// Its bucket.
         bucket: BucketId,
-        /// Its key.
         key: ObjectKey,
-        /// Which of its parts, in their order, from 1 on.
+        /// The part's position in the object, starting at 1.
         number: u32,
     },
-    /// As `Stripes`, those rows alone that have overrides.
-    StripesWithOverrides {
-        /// After this one.
-        after: Option<StripeId>,
-        /// At most.
-        limit: u32,
-    },
-    /// What became of stripes whose shards somebody holds: of the first [`STRIPE_STATES_MAX`] of these, in their order.
-    StripeStates {
-        /// The stripes.
-        stripes: Vec<StripeId>,
-    },
-    /// Since when something waits to be let go: for holders of leases, whose readers it may wait for.
+    /// Like `Stripes`, but only rows with overrides.
+    StripesWithOverrides { after: Option<StripeId>, limit: u32 },
+    /// The states of the first [`STRIPE_STATES_MAX`] of these stripes, in order.
+    StripeStates { stripes: Vec<StripeId> },
+    /// The oldest data that is waiting to be released; for lease holders, whose readers may be blocking it.
     PendingRelease,
-    /// As `Stripes`, the rows of some selectors alone, each once.
+    /// Like `Stripes`, but only rows that match a selector, each once.
     StripesAt {
-        /// The selectors.
         selectors: Vec<StripeSelector>,
-        /// After this one.
         after: Option<StripeId>,
-        /// About so many.
+        /// Approximate limit.
         limit: u32,
     },
-    /// Which stripes some placement groups have.
+    /// The ids of the stripes in some placement groups.
     StripeIds {
-        /// The groups.
         groups: Vec<GroupId>,
-        /// After this one.
         after: Option<StripeId>,
-        /// Up to this one.
         up_to: Option<StripeId>,
-        /// About so many.
+        /// Approximate limit.
         limit: u32,
     },
-    /// As `Object` and `ObjectPart`, of one version. Of a delete marker, it says that it is one.
+    /// Like `Object` and `ObjectPart`, for a specific version. A delete marker is reported as such.
     Version {
-        /// Its bucket.
         bucket: BucketId,
-        /// Its key.
         key: ObjectKey,
-        /// Which; `None` for the current one, which may be a marker.
+        /// `None` selects the current version, which may be a delete marker.
         version: Option<VersionRef>,
-        /// As of `Object`.
+        /// As in `Object`.
         range: Option<(u64, u64)>,
-        /// As of `ObjectPart`.
+        /// As in `ObjectPart`.
         part: Option<u32>,
     },
-    /// As `Segments`, of a version that may have been kept.
+    /// Like `Segments`, for a version that may be noncurrent.
     VersionSegments {
-        /// Its bucket.
         bucket: BucketId,
-        /// Its key.
         key: ObjectKey,
-        /// Which version, by the command that made it.
+        /// The command that created the version.
         version: CommandId,
-        /// And as clients call it.
+        /// The S3 version id.
         id: VersionId,
-        /// The range, first and past the last.
+        /// A half-open byte range.
         range: (u64, u64),
     },
     /// One page of all versions, of this group's keys only.
     Versions(VersionsRequest),
-    /// What time it is, as this group knows it.
+    /// The cluster time, as known to this group.
     Time,
-    /// The oldest events for a target that were not forgotten, and what waits for all targets.
-    Events {
-        /// The target's name.
-        target: String,
-        /// At most.
-        limit: u32,
-    },
-    /// The parts of an object that was uploaded in parts, by the number that they had then.
+    /// The oldest pending events for a target, and the backlogs of all targets.
+    Events { target: String, limit: u32 },
+    /// The parts of a multipart object, by their original part numbers.
     ObjectParts {
-        /// Its bucket.
         bucket: BucketId,
-        /// Its key.
         key: ObjectKey,
-        /// Which version, by the command that made it.
+        /// The command that created the version.
         version: CommandId,
-        /// And as clients call it.
+        /// The S3 version id.
         id: VersionId,
-        /// After this number.
         after: u32,
-        /// At most.
         limit: u32,
     },
-    /// How far lifecycle is with this group's rows.
+    /// The progress of this group's lifecycle scan.
     Lifecycle,
-    /// What buckets hold in this group: of the first [`USAGE_BUCKETS_MAX`] of these, in their order.
-    Usage {
-        /// The buckets.
-        buckets: Vec<BucketId>,
-    },
-    /// Small objects that would lie better in a stripe with others.
+    /// This group's usage for the first [`USAGE_BUCKETS_MAX`] of these buckets, in order.
+    Usage { buckets: Vec<BucketId> },
+    /// Small objects that are worth repacking.
     Repackable {
         /// After this row of the group.
         after: Option<Vec<u8>>,
-        /// Look at so many rows, and at a thousand at most.
+        /// Number of rows to scan; capped at 1,000.
         limit: u32,
-        /// Of these objects: no longer ones.
+        /// Maximum object size.
         bytes_max: u32,
     },
 }
 
-/// Selects rows of the stripe table, by its secondary index: without a look at all of them.
+/// Selects stripe rows through the secondary index, without a full scan.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub enum StripeSelector {
     /// Rows of a placement group.

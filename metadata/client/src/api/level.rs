@@ -3,13 +3,13 @@
 use serde::{Deserialize, Serialize};
 use tenfour_types::Level;
 
-/// At which level the cluster is, and what keeps it there.
+/// The cluster's level, and what prevents raising it.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct LevelStatus {
-    /// What may be sent and stored now.
+    /// The current level.
     pub level: Level,
-    /// The newest that the answering replica speaks.
+    /// The highest level that the responding replica supports.
     pub newest: Level,
-    /// Who speaks less than that, or has not been heard, in words; empty when the cluster can be raised.
+    /// Descriptions of the processes that support less, or have not reported; empty if the level can be raised.
     pub behind: Vec<String>,
 }

@@ -1,17 +1,16 @@
-//! What readers make of a value, kept beside it.
+//! A cache of values derived from another value, stored alongside it.
 
 use parking_lot::RwLock;
 use std::any::{Any, TypeId};
 use std::fmt;
 use std::sync::Arc;
 
-/// Keeps what was made of a value, so that it is made once, a thing of each type. It is never sent, stored or compared, and a copy of the value,
-/// which may be changed, begins without.
+/// Caches one derived value per type. It is never serialized or compared, and a clone starts empty, because the cloned value may be modified.
 #[derive(Default)]
 pub struct Memo(RwLock<Vec<(TypeId, Arc<dyn Any + Send + Sync>)>>);
 
 impl Memo {
-    /// What was made before, or is made now.
+    /// Returns the cached value of type `T`, computing it if necessary.
     pub fn get_or_init<T: Send + Sync + 'static>(&self, init: impl FnOnce() -> T) -> Arc<T> {
         self.get_or_init_shared(|| Arc::new(init()))
     }

@@ -1,7 +1,6 @@
-//! What can be asked of the metadata service: commands that change its state, queries that read it, and their answers.
+//! The metadata service's API: commands that change its state, queries that read it, and their responses.
 //!
-//! Pure data. Group 0 (the *cluster* group) holds the map, buckets, users and leases ([`cluster`]); groups 1..n (the *index*
-//! groups) hold objects, uploads and the stripe table of the keys whose slots map to them ([`index`]).
+//! These are plain data types. Group 0 (the *cluster* group) holds the map, buckets, users and leases ([`cluster`]); groups 1..n (the *index* groups) hold objects, uploads and the stripe table of the keys whose slots map to them ([`index`]).
 
 pub mod backup;
 pub mod cluster;
@@ -29,22 +28,21 @@ pub use memo::Memo;
 use serde::{Deserialize, Serialize};
 use tenfour_types::{CommandId, ConfigVersion};
 
-/// A command under the name that makes it happen once, however often it is sent.
+/// A command with an id that makes it apply only once, however often it is sent.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Envelope<C> {
-    /// Its name. The reply is kept under it until the lease's watermark passes it.
+    /// The reply is stored under this id until the lease's watermark passes it.
     pub id: CommandId,
-    /// The version of buckets and users that the sender authorised it by; an index group that was fenced to a later one
-    /// refuses it with [`IndexRejection::StaleConfig`], and the sender looks again.
+    /// The config version under which the sender authorised the command. An index group that is fenced to a later one rejects it with [`IndexRejection::StaleConfig`], and the sender authorises it again.
     pub config: ConfigVersion,
     /// What to do.
     pub command: C,
 }
 
-/// A command for group 0 as it is sent and logged.
+/// The wire and log format of a command for group 0.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ClusterEnvelope {
-    /// Its name, when it must not happen twice; the plumbing's own commands may.
+    /// Set for commands that must not be applied twice. Internal commands that may be repeated have none.
     pub id: Option<CommandId>,
     /// The command to apply.
     pub command: ClusterCommand,

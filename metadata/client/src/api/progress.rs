@@ -1,78 +1,76 @@
-//! What nodes tell of their work in the background with every heartbeat, for `status`: data only, and nothing that anybody decides by.
+//! Progress of background work, which nodes report in every heartbeat. It is shown by `status`, and drives no decisions.
 
 use serde::{Deserialize, Serialize};
 use tenfour_types::TargetId;
 
-/// How far a node's repair is.
+/// Progress of a node's repair.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct RepairProgress {
-    /// Shards that it has yet to find or rebuild, as far as it has counted them.
+    /// Shards still to be found or rebuilt, as counted so far.
     pub shards_left: u64,
-    /// Shards that it has rebuilt since it started.
+    /// Shards rebuilt since the node started.
     pub shards_rebuilt: u64,
-    /// Their bytes.
     pub bytes_rebuilt: u64,
-    /// Bytes that it has read from others for that.
+    /// Bytes read from other nodes for rebuilding.
     pub bytes_read: u64,
-    /// Bytes a second that it rebuilds now; 0 when it rests.
+    /// Current rebuild rate; 0 when idle.
     pub bytes_per_second: u64,
 }
 
-/// What a node's garbage collection has done, and what it knows of. Counts begin with the node's process.
+/// Progress of a node's garbage collection, counted since the process started.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct GcProgress {
-    /// How often it has looked at all copies of all its targets, or found that nothing has changed since it did.
+    /// Completed passes over all its targets, including those skipped because nothing had changed.
     pub rounds: u64,
-    /// Copies that it has buried since nobody needed them.
+    /// Shard copies tombstoned as garbage.
     pub copies_buried: u64,
     /// Their bytes.
     pub bytes_buried: u64,
-    /// In the last round: copies of stripes that no object has and that a commit may still name.
+    /// In the last round: copies of uncommitted stripes that a commit may still reference.
     pub copies_open: u64,
-    /// In the last round: copies that metadata has never heard of. They are kept.
+    /// In the last round: copies that are unknown to the metadata service. They are kept.
     pub copies_unknown: u64,
-    /// Targets on which nothing is collected, since metadata is not in the state that they know, or in a later one of it.
+    /// Targets on which collection is suspended, because the metadata's state mark differs from theirs.
     pub targets_barred: u32,
-    /// Bytes of buried copies whose space has not been used again yet.
+    /// Bytes of tombstoned copies whose space has not been reclaimed yet.
     pub bytes_dead: u64,
-    /// Bytes that were moved together to make space.
+    /// Bytes moved by compaction.
     pub bytes_moved: u64,
 }
 
-/// How far a node's scrubbing is, all its targets together.
+/// Progress of a node's scrub, over all its targets.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct ScrubProgress {
-    /// The last wish ([`super::cluster::ClusterDone::Scrub`]) since which all targets in service were read from their first to their last shard.
+    /// The latest scrub request ([`super::cluster::ClusterDone::Scrub`]) after which all targets in service have been read completely.
     pub fulfilled: u64,
-    /// Targets that are being read.
+    /// Number of targets being scrubbed.
     pub running: u32,
-    /// Bytes of shards read, and of all that there are, on those.
+    /// Bytes read so far on those targets.
     pub bytes_read: u64,
-    /// See `bytes_read`.
+    /// Total bytes to read on those targets.
     pub bytes_to_read: u64,
-    /// Seconds since the end of the last cycle, of the target for which that is longest ago; `None` when one has ended none yet.
+    /// Age of the oldest target's last completed cycle; `None` if some target has not completed one.
     pub ended_seconds_ago: Option<u64>,
-    /// Shards found whole since the node started.
+    /// Shards found intact since the node started.
     pub whole: u64,
     /// Copies found damaged since then.
     pub damaged: u64,
     /// Copies that the disk could not read.
     pub unreadable: u64,
-    /// Shards that the stripe table says are here, and that are not.
+    /// Shards that the stripe table places on this node, but that are absent.
     pub missing: u64,
-    /// Shards, found by whomever, that wait to be rebuilt.
+    /// Shards waiting to be rebuilt, however they were detected.
     pub left: u64,
 }
 
-/// A disk that its node does not serve now.
+/// A disk that its node is not serving.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct OfflineDisk {
-    /// Which.
     pub target: TargetId,
-    /// The folder in which its node looks for it; empty when its file names none.
+    /// The disk's directory; empty if none is configured.
     pub folder: String,
-    /// It is still being read, and is served when that is done: nothing is wrong with the shards on it.
+    /// The disk is still being opened, and will be served afterwards; its shards are not at fault.
     pub is_late: bool,
-    /// What keeps it, in words.
+    /// A description of the cause.
     pub why: String,
 }

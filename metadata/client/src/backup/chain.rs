@@ -1,13 +1,11 @@
-//! Which backups are restored one after the other to come to a moment: a full one, and the increments that follow on it.
+//! Finds the backups needed to restore a point in time: a full one, and the increments on top of it.
 //!
-//! An increment has all rows that changed between two log indexes of each index group, as they were at the later one. So it can follow on any
-//! backup of the same series that was cut in between, whether that is the one on which it was taken or a full one that was being stored meanwhile.
-//! Of several ways the shortest is taken; when a backup is missing or damaged, there may be another one around it.
+//! An increment holds all rows that changed between two log indexes of each index group, with their values at the later one. It can therefore be applied to any backup of the same series whose snapshot lies in that range: its original base, or a full backup that was being stored at the time. The chain with the fewest bytes is chosen, and another chain may bypass a missing or damaged backup.
 
 use super::Backup;
 use std::cmp::Reverse;
 
-/// Backups to be restored one after the other.
+/// A sequence of backups to restore in order.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Chain {
     earlier: Vec<Backup>,
@@ -15,45 +13,45 @@ pub struct Chain {
 }
 
 impl From<Backup> for Chain {
-    /// Of one that is full.
+    /// The backup must be a full one.
     fn from(newest: Backup) -> Self {
         Self { earlier: Vec::new(), newest }
     }
 }
 
 impl Chain {
-    /// The one whose moment it leads to.
+    /// Returns the last backup, which determines the restored point in time.
     pub fn newest(&self) -> &Backup {
         &self.newest
     }
 
-    /// Those that come before, the full one first.
+    /// Returns the backups before the last, starting with the full one.
     pub fn earlier(&self) -> &[Backup] {
         &self.earlier
     }
 
-    /// All of them, the full one first.
+    /// Returns all backups, starting with the full one.
     pub fn backups(&self) -> impl DoubleEndedIterator<Item = &Backup> {
         self.earlier.iter().chain([&self.newest])
     }
 }
 
-/// What is to be read in all, bytes, and the backup before.
+/// The total bytes to read, and the index of the previous backup.
 type ChainLink = (u64, Option<usize>);
 
-/// How to come to each of several whole backups.
+/// The best chain to each of a set of complete backups.
 pub struct Chains<'a> {
-    /// In the order in which they can follow on each other.
+    /// Sorted so that every backup comes after its possible bases.
     backups: Vec<&'a Backup>,
-    /// To each of them, when there is one.
+    /// The best link to each backup, if it can be restored.
     links: Vec<Option<ChainLink>>,
 }
 
 impl<'a> Chains<'a> {
-    /// Of these, which have all their pieces.
+    /// `complete` must contain only backups that have all their chunks.
     pub fn new(complete: impl IntoIterator<Item = &'a Backup>) -> Self {
         let mut backups: Vec<&Backup> = complete.into_iter().collect();
-        // Every backup has the whole of group 0, wherever that was: it says nothing of which can follow on which.
+        // Ignore group 0: every backup contains all of it, so its position does not constrain the order.
         let reach = |backup: &Backup| {
             let index_groups = backup.catalogue.parts.iter().filter(|part| part.group.0 > 0);
             index_groups.map(|part| u128::from(part.applied)).sum::<u128>()
@@ -78,7 +76,7 @@ impl<'a> Chains<'a> {
         Self { backups, links }
     }
 
-    /// The shortest way to a backup. Else the number of one that it needs, and that is not among those that are whole.
+    /// Returns the shortest chain to a backup, or else the number of a required backup that is missing or incomplete.
     pub fn chain_to(&self, number: u64) -> Result<Chain, u64> {
         let mut at = self.position(number).ok_or(number)?;
         let newest = self.backups.get(at).copied().ok_or(number)?;
@@ -95,11 +93,11 @@ impl<'a> Chains<'a> {
         Ok(Chain { earlier, newest: newest.clone() })
     }
 
-    /// The backup that is missing on the way back from this one.
+    /// Returns the first missing ancestor of `backup`.
     fn missing_ancestor(&self, backup: &Backup) -> u64 {
         let mut last = backup;
         while let Some(before) = self.position(last.parent).and_then(|at| self.backups.get(at)) {
-            // Numbers rise, or it is damaged: it ends in any case.
+            // Parent numbers must decrease; stopping otherwise guarantees termination on damaged input.
             if before.is_full() || before.parent >= last.parent {
                 break;
             }
@@ -120,7 +118,7 @@ fn can_apply_on(incremental: &Backup, base: &Backup) -> bool {
             let earlier = base.catalogue.parts.iter().find(|earlier| earlier.group == part.group);
             earlier.is_some_and(|earlier| (since..=part.applied).contains(&earlier.applied))
         }
-        // It has the whole group.
+        // The backup contains the whole group.
         None => true,
     };
     incremental.series == base.series
@@ -134,7 +132,7 @@ mod tests {
     use crate::backup::{Catalogue, GroupSnapshot};
     use tenfour_types::{ClusterId, MetaGroupId, Wire};
 
-    /// A backup of two index groups that was cut at these log indexes; with `since`, an increment that was taken on another one.
+    /// Builds a backup of two index groups at these log indexes. With `since`, it is an increment on the given parent.
     fn backup(number: u64, applied: [u64; 2], since: Option<(u64, [u64; 2])>) -> Backup {
         let part = |(group, applied)| GroupSnapshot {
             group: MetaGroupId(group),
@@ -159,7 +157,7 @@ mod tests {
     fn incremental_applies_on_concurrently_stored_full_backup() {
         let first = backup(1, [10, 10], None);
         let two = backup(2, [20, 15], Some((1, [10, 10])));
-        // Cut after the second, whole after the fourth.
+        // Its snapshot follows backup 2, but it completes after backup 4.
         let full = backup(3, [25, 18], None);
         let four = backup(4, [30, 18], Some((2, [20, 15])));
         let five = backup(5, [40, 30], Some((4, [30, 18])));
@@ -167,14 +165,14 @@ mod tests {
         assert_eq!(link(&all, 2), Ok(vec![1, 2]));
         assert_eq!(link(&all, 5), Ok(vec![3, 4, 5]));
         assert_eq!(link(&all[..2], 1), Ok(vec![1]));
-        // One that is missing is gone around where that is possible, and named where it is not.
+        // A missing backup is bypassed if possible, and reported otherwise.
         assert_eq!(link(&[first.clone(), two.clone(), four.clone(), five.clone()], 5), Ok(vec![1, 2, 4, 5]));
         assert_eq!(link(&[full.clone(), four.clone(), five.clone()], 5), Ok(vec![3, 4, 5]));
         assert_eq!(link(&[first.clone(), two.clone(), five.clone()], 5), Err(4));
         assert_eq!(link(&[first.clone(), four.clone(), five.clone()], 5), Err(2));
         assert_eq!(link(&[two.clone(), four, five.clone()], 5), Err(1));
         assert_eq!(link(&[first, two], 5), Err(5));
-        // What another state of the cluster left behind fits nothing.
+        // A backup from another series cannot serve as a base.
         let other = Backup { series: 6, ..full };
         assert_eq!(link(&[other, five], 5), Err(4));
     }
@@ -185,7 +183,7 @@ mod tests {
         for zero in [6, 7, 8] {
             let mut full = backup(3, [20, 15], None);
             full.catalogue.parts[0].applied = zero;
-            // The one on which it was taken is gone.
+            // The original base is missing.
             assert_eq!(link(&[incremental.clone(), full], 2), Ok(vec![3, 2]), "group 0 was at {zero}");
         }
     }

@@ -2,10 +2,9 @@
 
 use tenfour_types::{Digest, LeaseId, NodeId, ShardIndex, StripeId, TargetId};
 
-/// A shard that a disk holds.
+/// A shard found on a disk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct StoredShard {
-    /// Of which stripe.
     pub stripe: StripeId,
     /// Which of the 14.
     pub index: ShardIndex,
@@ -13,16 +12,16 @@ pub struct StoredShard {
     pub digest: Digest,
     /// Where it is.
     pub target: TargetId,
-    /// What it takes on the disk, bytes.
+    /// Size on disk in bytes.
     pub bytes: u32,
 }
 
-/// What the disks say was in use.
+/// Ids found in use on the disks.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct UsedIds {
     /// The highest lease that any stripe was written under.
     pub lease: LeaseId,
-    /// The highest number of a backup, whole or not.
+    /// The highest backup number, including incomplete backups.
     pub backup: u64,
     /// The targets that were found, and their nodes.
     pub targets: Vec<(NodeId, TargetId)>,

@@ -1,12 +1,8 @@
-//! Backups of the metadata: their names on the disks, their table of contents, and how they are closed.
+//! Metadata backups: their stripe ids, catalogue and encryption.
 //!
-//! A backup is one snapshot of every Raft group, cut into pieces; each piece is a stripe like any other, 10+4, on the nodes' disks. It has
-//! to be found when no metadata is left, so no table names its stripes: they lie under a metadata group of their own
-//! ([`MetaGroupId::BACKUPS`]), the number of the backup stands where others have their lease, and the piece's number is the counter. Piece 0 is
-//! the catalogue, written last: a backup without one is none. A [`Backup`] is full, or an increment: then it is restored on top of others
-//! ([`Chains`]). `docs/adr/0009-metadata-backup.md` tells why it is so.
+//! A backup is one snapshot of every Raft group, split into chunks that are stored as regular 10+4 stripes. It must be discoverable without any metadata, so no table references its stripes. Instead, their ids use a reserved metadata group ([`MetaGroupId::BACKUPS`]), the backup number as the lease, and the chunk number as the counter. Chunk 0 is the catalogue; it is written last, and a backup without one is incomplete. A [`Backup`] is either full, or an increment that is restored on top of others ([`Chains`]). See `docs/adr/0009-metadata-backup.md` for the reasons.
 //!
-//! Nothing here stores or reads: gateways write the stripes, and whoever restores reads them off the disks.
+//! This module does no I/O: gateways write the stripes, and the restore reads them from the disks.
 
 mod chain;
 mod inventory;
@@ -19,23 +15,22 @@ pub use seal::{CHUNK_BYTES_MAX, SealError, Sealer, open};
 use serde::{Deserialize, Serialize};
 use tenfour_types::{ClusterId, LeaseId, MetaGroupId, StripeId, Wire};
 
-/// The stripe that a piece of a backup is stored as; piece 0 is the catalogue.
+/// Returns the stripe id of a backup's chunk. Chunk 0 is the catalogue.
 pub fn chunk_stripe_id(backup: u64, number: u64) -> StripeId {
     StripeId { meta_group: MetaGroupId::BACKUPS, lease: LeaseId(backup), counter: number }
 }
 
-/// What piece 0 holds: what a whole backup consists of, and what it builds on.
+/// The content of chunk 0: the backup's catalogue, and what it builds on.
 ///
-/// Before level 3 it is a [`Catalogue`] alone, which is version 1 of it.
+/// Before level 3 (version 1 of the format) it is just a [`Catalogue`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Backup {
-    /// What it consists of.
     pub catalogue: Catalogue,
-    /// The series that it belongs to, 0 when it was taken before level 3: only backups of one series build on each other. A restoration begins another.
+    /// The backup's series, or 0 if it was taken before level 3. Only backups of the same series build on each other, and a restore starts a new one.
     pub series: u128,
-    /// Of an increment: the backup on which it was taken.
+    /// For an increment: the number of its base.
     pub parent: u64,
-    /// Of an increment: the log index of each index group after which it has what changed. A full one has none.
+    /// For an increment: the log index in each index group after which it holds the changes. Empty for a full backup.
     pub since: Vec<(MetaGroupId, u64)>,
 }
 
@@ -61,25 +56,23 @@ impl From<Catalogue> for Backup {
 }
 
 impl Backup {
-    /// Whether it needs no other.
     pub fn is_full(&self) -> bool {
         self.since.is_empty()
     }
 
-    /// After which log index it has what changed in a group; `None` when it has everything.
+    /// Returns the log index after which the backup holds a group's changes, or `None` if it holds the whole group.
     pub fn since(&self, group: MetaGroupId) -> Option<u64> {
         self.since.iter().find(|(of, _)| *of == group).map(|(_, since)| *since)
     }
 }
 
-/// What a whole backup consists of.
+/// The list of a backup's snapshots and chunks.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Catalogue {
-    /// Of which cluster.
     pub cluster: ClusterId,
-    /// Its number: a later backup has a higher one.
+    /// Later backups have higher numbers.
     pub number: u64,
-    /// When the groups were cut, by the clock of who did it, milliseconds since 1970. For people.
+    /// Snapshot time by the gateway's clock, in milliseconds since the Unix epoch. Informational.
     pub taken_ms: u64,
     /// Group 0, then the index groups, in order.
     pub parts: Vec<GroupSnapshot>,
@@ -92,27 +85,24 @@ impl Wire for Catalogue {
 /// One group's snapshot.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct GroupSnapshot {
-    /// The group.
     pub group: MetaGroupId,
-    /// The log index that it was cut at.
+    /// Log index of the snapshot.
     pub applied: u64,
-    /// Its first piece.
     pub first_chunk: u64,
-    /// How many there are.
+    /// Number of chunks.
     pub chunks: u64,
-    /// Length of the snapshot, bytes.
     pub bytes: u64,
 }
 
 impl Catalogue {
-    /// All pieces but the catalogue itself.
+    /// Returns the stripe ids of all chunks except the catalogue.
     pub fn chunks(&self) -> impl Iterator<Item = StripeId> {
         let numbers =
             self.parts.iter().flat_map(|part| part.first_chunk..part.first_chunk.saturating_add(part.chunks));
         numbers.map(|number| chunk_stripe_id(self.number, number))
     }
 
-    /// Length of all snapshots together, bytes.
+    /// Returns the total size of the snapshots.
     pub fn bytes(&self) -> u64 {
         self.parts.iter().fold(0, |sum: u64, part| sum.saturating_add(part.bytes))
     }

@@ -1,16 +1,14 @@
-//! How a piece of a backup is closed for the disks, and opened again: encrypted and authenticated by a key that only the cluster has.
+//! Authenticated encryption of backup chunks, with a key derived from the cluster key.
 //!
 //! ```text
 //!   0  magic "10-4back"     8
 //!   8  version = 1          u16
 //!  10  zero                 [2]
-//!  12  sealed length, bytes u32     of what follows the head
-//!  16  salt                 [32]    random, the same in all pieces of a backup
+//!  12  sealed length, bytes u32     of what follows the header
+//!  16  salt                 [32]    random, the same in all chunks of a backup
 //!  48  ChaCha20-Poly1305 of the content, its tag (16) at the end
 //! ```
-//! Numbers are little-endian. The key is BLAKE3's, derived from the cluster key and the salt, so that each backup has one of its own; the
-//! nonce is the stripe's counter, which no two pieces of a backup share. Cluster, stripe and head are authenticated with the
-//! content: a piece that was altered, cut, or put in the place of another does not open. Nothing here knows what the content means.
+//! Numbers are little-endian. The key is derived with BLAKE3 from the cluster key and the salt, so each backup has its own. The nonce is the stripe's counter, which is unique within a backup. The cluster id, stripe id and header are authenticated with the content, so a chunk that was modified, truncated or swapped fails to decrypt. The content is opaque to this module.
 
 use aws_lc_rs::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
 use tenfour_rdma::ClusterKey;
@@ -25,24 +23,21 @@ const HEADER_BYTES: usize = 48;
 const TAG_BYTES: usize = 16;
 const KEY_CONTEXT: &str = "tenfour 2026 metadata backup v1";
 
-/// Most content of one piece, bytes: closed, it fills a stripe.
+/// Maximum plaintext size of a chunk; once sealed, it fills a stripe.
 pub const CHUNK_BYTES_MAX: usize = STRIPE_DATA_BYTES_MAX - HEADER_BYTES - TAG_BYTES;
 
-/// Why a piece of a backup does not open.
+/// Error sealing or opening a backup chunk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum SealError {
-    /// It does not begin like one, or was written by a newer version.
     #[error("not a backup chunk, or written in a format that this version does not support")]
     UnknownFormat,
-    /// Another key closed it, or it is not what was closed.
     #[error("failed to decrypt the backup: it was made with another cluster key, or it is damaged")]
     AuthenticationFailed,
-    /// There is more than a stripe holds.
     #[error("the backup chunk is larger than a stripe")]
     TooLong,
 }
 
-/// Closes the pieces of one backup.
+/// Encrypts the chunks of one backup.
 pub struct Sealer {
     cluster: ClusterId,
     salt: [u8; SALT_BYTES],
@@ -50,13 +45,13 @@ pub struct Sealer {
 }
 
 impl Sealer {
-    /// For a backup that is begun now: two of them never share a key.
+    /// Creates a sealer for a new backup, with a fresh key.
     pub fn new(key: &ClusterKey, cluster: ClusterId) -> Self {
         let salt = rand::random();
         Self { cluster, salt, cipher: cipher(key, &salt) }
     }
 
-    /// Closes what is stored as this stripe. Each stripe once: the counter is the nonce.
+    /// Encrypts a chunk for `stripe`. Call it only once per stripe, because the counter is the nonce.
     pub fn seal(&self, stripe: StripeId, content: &[u8]) -> Result<Vec<u8>, SealError> {
         if content.len() > CHUNK_BYTES_MAX {
             return Err(SealError::TooLong);
@@ -76,7 +71,7 @@ impl Sealer {
     }
 }
 
-/// Opens what was stored as this stripe; bytes behind its end are not looked at.
+/// Decrypts the chunk stored as `stripe`, ignoring trailing padding.
 pub fn open(
     key: &ClusterKey,
     cluster: ClusterId,

@@ -18,7 +18,7 @@ pub enum ConfigScope {
 }
 
 impl Metadata {
-    /// Buckets, users and slots as they are now, linearizably. Only changes are transferred.
+    /// Reads the current buckets, users and slots linearizably. Only changes are transferred.
     pub async fn refresh_config(&self) -> Result<Arc<Config>, MetadataError> {
         let known: Arc<Config> = self.config();
         if self.level() < CONFIG_ENTRIES {
@@ -115,7 +115,7 @@ impl Metadata {
     }
 }
 
-/// `None` when the steps do not lead on from this config.
+/// Returns `None` if the deltas do not apply to this config.
 fn apply_deltas(config: &Config, steps: &[Arc<Delta>]) -> Option<Config> {
     let mut bytes: Vec<u8> = postcard::to_stdvec(config).ok()?;
     for step in steps {

@@ -1,11 +1,6 @@
-//! A consistent cut through all Raft groups, as snapshots to be read piece by piece.
+//! A consistent snapshot of all Raft groups, read in chunks.
 //!
-//! **Why the cut is consistent.** The groups know of each other only by fences: group 0 numbers its decisions, and each index group commits
-//! them in that order. First every index group is frozen, then group 0. An index group's last fence is never above group 0's, and both
-//! only rise; so when an index group's is the same as that of group 0, which was frozen later, no fence was made or committed between the
-//! two, and the states fit. When one differs (somebody came, went, or changed a bucket just then), all are frozen again.
-//! Index groups share no keys, and of a stripe that two have since a split each has a row of its own. So the moments between them do not
-//! matter: an object that is written meanwhile is in the cut wholly or not at all.
+//! **Why it is consistent.** The groups are linked only by fences: group 0 numbers its decisions, and each index group commits them in that order. All index groups are frozen first, then group 0. An index group's last fence never exceeds group 0's, and both only increase, so if they are equal, no fence was created or committed between the two freezes, and the states match. If any differs (a process joined or left, or a bucket changed), all groups are frozen again. Index groups share no keys, and each has its own row for a stripe that they share after a split, so the time between their freezes does not matter: an object written meanwhile is either completely in the snapshot or absent.
 
 use crate::api::IndexQuery;
 use crate::client::{Metadata, MetadataError, invalid_response};
@@ -19,19 +14,18 @@ use tenfour_types::level::INCREMENTAL_BACKUPS;
 use tenfour_types::{BucketId, MetaGroupId, Scaled};
 use tokio::time::Instant;
 
-/// A group is frozen, and a piece comes, within this.
+/// Timeout for freezing a group, and for each chunk.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Groups that fit each other are looked for so long.
+/// Time for which a consistent set of snapshots is attempted.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(30);
 const SNAPSHOT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// One group's snapshot, frozen until this is dropped, or for a day after it was read last.
+/// One group's snapshot. It stays frozen until this is dropped, or for a day after the last read.
 pub struct Export {
-    /// The group.
     pub group: MetaGroupId,
-    /// The log index that it was cut at.
+    /// Log index of the snapshot.
     pub applied: u64,
-    /// It has only what changed after this log index.
+    /// If set, the export holds only the changes after this log index.
     pub since: Option<u64>,
     fence: u64,
     export: u64,
@@ -43,19 +37,17 @@ type Connections = [Result<Arc<Connection>, LinkError>];
 pub type LogPositions = BTreeMap<MetaGroupId, u64>;
 
 impl Metadata {
-    /// Freezes all groups such that they fit each other: group 0 first in the answer, then the index groups. Everything that was
-    /// acknowledged before the call is in it. Index groups are frozen by a replica that does not lead them, where there is one.
+    /// Freezes a consistent snapshot of all groups, and returns group 0 followed by the index groups. It contains everything acknowledged before the call. Index groups are frozen on a follower if possible.
     pub async fn export_all(&self) -> Result<Vec<Export>, MetadataError> {
         self.consistent_export(None).await?.ok_or_else(invalid_response)
     }
 
-    /// The same, with no more of each index group than what has changed since; `None` when no replica knows that. Needs
-    /// [`INCREMENTAL_BACKUPS`].
+    /// Like `export_all`, but with only the index groups' changes after `since`. Returns `None` if no replica has them. Requires [`INCREMENTAL_BACKUPS`].
     pub async fn export_since(&self, since: &LogPositions) -> Result<Option<Vec<Export>>, MetadataError> {
         self.consistent_export(Some(since)).await
     }
 
-    /// Nobody will ask what changed before: replicas need not remember it. One that does not hear it remembers more for a while.
+    /// Lets the replicas discard their change logs before these positions. Best effort: a replica that misses this just keeps more for a while.
     pub async fn trim_change_logs(&self, before: &LogPositions) {
         for connection in self.dedicated_connections().await.into_iter().flatten() {
             for (group, reached) in before {
@@ -80,7 +72,7 @@ impl Metadata {
                         .iter()
                         .all(|export| exports.first().is_some_and(|zero| zero.fence == export.fence)) =>
                 {
-                    // A group that was split before the cut has lost half of its keys to one that may have been unknown here.
+                    // A group that was split before the snapshot has passed half its keys to one that this client may not have known.
                     self.refresh_config().await?;
                     let cut_groups = exports.iter().skip(1).map(|export| export.group);
                     if cut_groups.eq(self.index_groups()) {
@@ -99,12 +91,12 @@ impl Metadata {
         }
     }
 
-    /// Freezes one group, once one of the replicas leads it that this handle knows.
+    /// Freezes one group on its leader, which must be a replica known to this client.
     pub async fn export(&self, group: MetaGroupId) -> Result<Export, MetadataError> {
         freeze(&self.dedicated_connections().await, group).await
     }
 
-    /// Connections of its own: a long backup does not end with the common ones, which are given up at the first stall.
+    /// Uses separate connections, because the shared ones are closed at the first stall, which would abort a long backup.
     async fn dedicated_connections(&self) -> Vec<Result<Arc<Connection>, LinkError>> {
         join_all(self.shared.router.all().iter().map(|link| link.dedicated_connection())).await
     }
@@ -117,7 +109,7 @@ impl Metadata {
         let mut frozen = Vec::new();
         for group in self.index_groups() {
             let since = since.map(|since| since.get(&group).copied());
-            // A group that there was not then.
+            // The group did not exist at the time of the base backup.
             if since == Some(None) {
                 return Ok(None);
             }
@@ -134,7 +126,7 @@ impl Metadata {
         Ok(Some(exports))
     }
 
-    /// Has an index group frozen by any replica, the leader last; `None` when none of them knows what has changed.
+    /// Freezes an index group on any replica, preferring followers. Returns `None` if none has the changes after `since`.
     async fn freeze_index(
         &self,
         connections: &Connections,
@@ -144,9 +136,9 @@ impl Metadata {
         if self.level() < INCREMENTAL_BACKUPS {
             return freeze(connections, group).await.map(Some);
         }
-        // All that is acknowledged by now is in what the leader has applied now.
+        // The leader's applied index covers everything acknowledged so far.
         let reached = self.query(group, IndexQuery::IsEmpty { bucket: BucketId(0) }).await?.applied;
-        // Another one each time: that one may be damaged.
+        // Start at a random replica, in case one is damaged.
         let first = rand::random_range(0..connections.len().max(1));
         let (mut reason, mut is_known) = ("no replica responded".to_owned(), true);
         for allow_leader in [false, true] {
@@ -165,7 +157,7 @@ impl Metadata {
     }
 }
 
-/// Asks one replica after the other, until the group's leader has frozen it.
+/// Tries each replica in turn until the group's leader has frozen it.
 async fn freeze(connections: &Connections, group: MetaGroupId) -> Result<Export, MetadataError> {
     let mut reason = "no replica responded".to_owned();
     for connection in connections {
@@ -194,7 +186,7 @@ enum FreezeError {
     ActiveRequest,
 }
 
-/// What a replica has frozen, or why it has not.
+/// Asks one replica to freeze a group.
 async fn start_export(
     connection: &Result<Arc<Connection>, LinkError>,
     group: MetaGroupId,
@@ -213,7 +205,7 @@ async fn start_export(
 }
 
 impl Export {
-    /// The next bytes of the snapshot; `None` at its end. After an error the export is over.
+    /// Returns the next chunk of the snapshot, or `None` at its end. An error ends the export.
     pub async fn next(&mut self) -> Result<Option<Vec<u8>>, MetadataError> {
         let interrupted = |error: LinkError| {
             MetadataError::Unavailable(format!("snapshot transfer was interrupted: {error}"))
@@ -232,7 +224,7 @@ impl Export {
 
 impl Drop for Export {
     fn drop(&mut self) {
-        // Without the word it ends by itself, later.
+        // If this request is lost, the export eventually expires.
         let _ = self.connection.request(
             Kind::Export,
             self.group.0,

@@ -1,9 +1,8 @@
-//! Keeps a handle's map and config fresh: a long poll says when they changed, a linearizable read says what they are.
+//! Keeps a client's map and config up to date: a long poll detects changes, and a linearizable read fetches them.
 //!
-//! A poll is answered from what one replica has applied, which may lag or be cut off: so each poll asks another one, and from time to
-//! time the map is read without a poll's word. Whoever answers a poll is also asked who the replicas are: they may have moved.
+//! A poll is served from one replica's applied state, which may lag or be partitioned, so polls rotate through the replicas, and the map is also read periodically. The replica that responds is also asked for the current members, which may have moved.
 //!
-//! Of a map or config that is known but for its last changes only these are sent: a thousand processes ask for them at the same moment.
+//! Only deltas are transferred where possible, because a thousand processes may request the same change at once.
 
 use crate::api::{ClusterQuery, ClusterResponse};
 use crate::client::{Metadata, MetadataError, Shared, invalid_response};
@@ -16,26 +15,25 @@ use tenfour_types::bugs::{Bug, is_planted};
 use tenfour_types::level::CLUSTER_QUERIES;
 use tenfour_types::{ConfigVersion, Epoch, Scaled};
 
-/// A poll is answered within this even when nothing changed (the server answers after 10 s).
+/// Timeout of a long poll. The server responds after 10 s if nothing has changed.
 const POLL_TIMEOUT: Duration = Duration::from_secs(15);
-/// After a failure the next poll waits, longer each time: replicas that come back are asked by everybody.
+/// Backoff after a failed poll, so that restarting replicas are not overwhelmed.
 const POLL_BACKOFF: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(2));
-/// Between two polls everybody rests, by chance up to so long for each node of the cluster. When many nodes start, each makes an epoch of its own, and
-/// to follow them one by one would take the replicas a thousand questions for each.
+/// Maximum random delay between polls, per node in the cluster. When many nodes start, each creates an epoch, and following them one by one would cost the replicas a thousand queries per epoch.
 const JITTER_PER_NODE: Duration = Duration::from_micros(500);
 const JITTER_MAX: Duration = Duration::from_millis(500);
-/// The map is read about so often even when no poll tells of a change.
+/// Approximate interval at which the map is read even if no poll reports a change.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Runs until the last handle is gone.
+/// Runs until the last handle is dropped.
 pub(super) async fn run(shared: Weak<Shared>) {
-    // Handles do not all ask the same replica.
+    // Start at a random replica, to spread the load.
     let mut next: usize = rand::random_range(0..1024);
     let mut backoff = Backoff::new(POLL_BACKOFF.0, POLL_BACKOFF.1);
-    // Processes that were started together do not read together.
+    // Jitter keeps processes that started together from reading together.
     let read_every: Duration = REFRESH_INTERVAL / 2 + jitter(REFRESH_INTERVAL / 2, rand::random());
     let mut last_read = Instant::now();
-    // Also for who runs for a moment only.
+    // Discover the replicas immediately, for the sake of short-lived processes.
     if let Some(shared) = shared.upgrade() {
         Metadata { shared }.discover_replicas().await;
     }
@@ -46,7 +44,7 @@ pub(super) async fn run(shared: Weak<Shared>) {
         let links = metadata.shared.router.all();
         let link = links.get(next % links.len().max(1)).cloned();
         next = next.wrapping_add(1);
-        // Nothing of the handle is held while the poll waits.
+        // Hold no strong reference while the poll waits.
         drop((metadata, links));
         let polled = match &link {
             Some(link) => poll(link, known).await,
@@ -54,7 +52,7 @@ pub(super) async fn run(shared: Weak<Shared>) {
         };
         let Some(strong) = shared.upgrade() else { return };
         let metadata = Metadata { shared: strong };
-        // Before anything that is new is read: who has that knows the replicas as they were then.
+        // Do this before reading the new state, so that a process with that state also knows the replicas of that time.
         if let Some(link) = link.as_ref().filter(|_| polled.is_some()) {
             metadata.discover_from(link).await;
         }
@@ -78,7 +76,7 @@ pub(super) async fn run(shared: Weak<Shared>) {
 }
 
 impl Metadata {
-    /// The newest map, linearizably, if it is newer than this handle's.
+    /// Reads the newest map linearizably, if it is newer than the cached one.
     pub(super) async fn newer_map(&self) -> Result<Option<Arc<ClusterMap>>, MetadataError> {
         let known: Arc<ClusterMap> = self.map();
         let since = ClusterQuery::MapSince { known: known.epoch };
@@ -136,7 +134,7 @@ async fn refresh(
         return false;
     }
     if config > known.1 {
-        // Raising the level is a change of the config as well.
+        // Raising the level also changes the config version.
         return metadata.refresh_config().await.is_ok() && metadata.refresh_level().await.is_ok();
     }
     true

@@ -1,11 +1,8 @@
-//! Which index group to ask, also while one of them is split.
+//! Routes requests to index groups, including during a split.
 //!
-//! An answer says since when the groups are those that its group knows. Where this handle knows others, what is about a key is asked where that is now. What is about a
-//! whole group counts only when both know the same: else the rows of a new group would be missing, or there twice. So whoever goes through all groups has seen all
-//! rows if the groups are the same in the end ([`Metadata::index_groups`]).
+//! Each response carries the version of the last split that its group knows. If this client's differs, a request for a key is sent to the key's current group. A response about a whole group is valid only if both versions match, since a new group's rows could otherwise be missing or duplicated. A scan over all groups has therefore seen all rows if the set of groups is unchanged at the end ([`Metadata::index_groups`]).
 //!
-//! Stripes are named by the group that they were written for, and objects in one of them may be those of several groups since: what became of it is asked of
-//! the whole family, and what repair says of it is told to all.
+//! A stripe's id names the group that it was written for, but after splits its objects may belong to several groups. Queries about its state, and repair's updates, therefore go to that group and all its descendants.
 
 use crate::api::index::{IndexResponseAt, StripeState};
 use crate::api::{Config, Envelope, IndexCommand, IndexQuery, IndexRejection, IndexReply, IndexResponse};
@@ -17,10 +14,10 @@ use tenfour_types::level::{INDEX_COMMANDS, INDEX_QUERIES};
 use tenfour_types::{BucketId, MetaGroupId, ObjectKey, StripeId, key_slot};
 use tokio::time::Instant;
 
-/// A group that has not heard of a split is asked again after this.
+/// Delay before retrying a group that has not learned of a split yet.
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The key that a read is about.
+/// Returns the key that a query is about, if any.
 fn key_of(query: &IndexQuery) -> Option<(BucketId, &ObjectKey)> {
     match query {
         IndexQuery::Object { bucket, key, .. }
@@ -34,7 +31,7 @@ fn key_of(query: &IndexQuery) -> Option<(BucketId, &ObjectKey)> {
     }
 }
 
-/// Whether what a read answers depends on which keys are the group's.
+/// Whether a query's result depends on which keys the group owns.
 fn depends_on_key_ownership(query: &IndexQuery) -> bool {
     match query {
         IndexQuery::List(_)
@@ -46,13 +43,13 @@ fn depends_on_key_ownership(query: &IndexQuery) -> bool {
         | IndexQuery::StripesWithOverrides { .. }
         | IndexQuery::StripesAt { .. }
         | IndexQuery::StripeIds { .. } => true,
-        // There are no objects of clients in bucket 0: who asks for it wants to know whether the group answers.
+        // Bucket 0 holds no client objects; a query for it only probes the group.
         IndexQuery::IsEmpty { bucket } => bucket.0 > 0,
         _ => false,
     }
 }
 
-/// The key that a command is about.
+/// Returns the key that a command is about, if any.
 fn key_of_command(command: &IndexCommand) -> Option<(BucketId, &ObjectKey)> {
     match command {
         IndexCommand::PutObject { bucket, key, .. }
@@ -76,7 +73,7 @@ fn group_in(config: &Config, (bucket, key): (BucketId, &ObjectKey)) -> Option<Me
 }
 
 impl Metadata {
-    /// The index group of a key, by the slots of the config that this handle knows.
+    /// Returns the index group of a key, according to the cached config.
     pub fn group_of(&self, bucket: BucketId, key: &ObjectKey) -> MetaGroupId {
         group_in(&self.config(), (bucket, key)).unwrap_or(MetaGroupId(1))
     }
@@ -89,13 +86,12 @@ impl Metadata {
         groups
     }
 
-    /// The groups that may have rows of stripes which are named by this one, itself first.
+    /// Returns the groups that may hold rows of stripes whose ids name this group, starting with the group itself.
     pub fn groups_of_stripes(&self, named: MetaGroupId) -> Vec<MetaGroupId> {
         self.config().grouping.with_descendants(named)
     }
 
-    /// A command for an index group. Sent again under the same id, to whoever leads, until it is decided or the deadline passes; and to another group, when the key is
-    /// that one's since a split.
+    /// Commits a command to an index group. It is retransmitted under the same id to the current leader until it is decided or the deadline passes, and redirected if its key has moved in a split.
     pub async fn commit(
         &self,
         group: MetaGroupId,
@@ -117,7 +113,7 @@ impl Metadata {
             if reply != Err(IndexRejection::Moved) {
                 return Ok(reply);
             }
-            // It has not happened there, nor ever will.
+            // The command was not applied in that group, and never will be.
             let config = self.refresh_config().await?;
             match key_of_command(&envelope.command).and_then(|key| group_in(&config, key)) {
                 Some(group) if group != at => at = group,
@@ -127,12 +123,12 @@ impl Metadata {
         }
     }
 
-    /// Whom a read is asked of: where its key is now, or else this group.
+    /// Returns the current group of the query's key, or else `group`.
     pub(super) fn group_for(&self, query: &IndexQuery, group: MetaGroupId) -> MetaGroupId {
         key_of(query).and_then(|key| group_in(&self.config(), key)).unwrap_or(group)
     }
 
-    /// A linearizable read of an index group; one about a key is answered by the group whose that is now.
+    /// Reads an index group linearizably. A query about a key goes to the key's current group.
     pub async fn query(
         &self,
         group: MetaGroupId,
@@ -141,7 +137,7 @@ impl Metadata {
         self.query_at(group, query).await.map(|(_, response)| response)
     }
 
-    /// The same, with the group that has answered.
+    /// Like `query`, but also returns the group that responded.
     pub(super) async fn query_at(
         &self,
         group: MetaGroupId,
@@ -173,7 +169,7 @@ impl Metadata {
             let is_behind = response.grouping_version < known;
             let config = if is_behind { config } else { self.refresh_config().await? };
             match key {
-                // It is the group's still, and was before.
+                // The key belongs to this group under both versions.
                 Some(key) if group_in(&config, key).is_none_or(|group| group == at) => {
                     return Ok((at, response));
                 }
@@ -184,7 +180,7 @@ impl Metadata {
         }
     }
 
-    /// Asks all index groups the same: their answers are of one division of the keys.
+    /// Sends a query to all index groups. The responses reflect a single division of the keys.
     pub async fn query_all(
         &self,
         query: &IndexQuery,
@@ -202,7 +198,7 @@ impl Metadata {
         }
     }
 
-    /// What became of stripes, by all groups that may have rows of them.
+    /// Returns the states of stripes, merged over all groups that may hold their rows.
     async fn stripe_outcomes(
         &self,
         group: MetaGroupId,
@@ -235,7 +231,7 @@ impl Metadata {
     }
 }
 
-/// What two groups of a family together say of a stripe: a shard is needed when a row of either needs it, and as long as one may still come.
+/// Merges two related groups' states of a stripe. A shard is needed if either group's row needs it, or a row may still be committed.
 fn merge_outcomes(one: StripeState, other: StripeState) -> StripeState {
     match (one, other) {
         (StripeState::Garbage, StripeState::Garbage) => StripeState::Garbage,

@@ -1,4 +1,4 @@
-//! How a machine that has a token, and not yet the cluster key, asks for what it needs to join.
+//! Client side of joining, by which a machine that has a token but no cluster key fetches its configuration.
 
 use crate::net::{Frame, JoinToken, Keys, Kind};
 use std::io;
@@ -8,36 +8,34 @@ use tenfour_rdma::{HandshakeError, connect_stream, handshake, prepare_stream};
 use tenfour_types::{HostPort, Scaled};
 use thiserror::Error;
 
-/// A replica that takes connections takes one within this.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Altogether; the replica asks the others whether the token still counts.
+/// Overall timeout, which allows for the replica checking the token with the others.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Why a machine was given nothing.
+/// Error of a join request.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum JoinError {
-    /// Nobody answers there.
     #[error("failed to reach a metadata replica at {0}: {1}")]
     Unreachable(HostPort, String),
-    /// The replica could not prove the token.
+    /// The replica could not prove that it knows the token.
     #[error(
         "the replica at {0} does not recognise this token: it belongs to another cluster, it is incomplete, or the replica's version does not support tokens"
     )]
     UnknownToken(HostPort),
-    /// The token counts no more, or not for this.
+    /// The token is no longer valid, or not valid for this request.
     #[error("the cluster rejected the join request: {0}")]
     Rejected(String),
 }
 
-/// What a machine was given. It may hold keys, so there is no `Debug`.
+/// The response to a join request. It has no `Debug`, because it may contain keys.
 pub struct JoinResponse {
-    /// As the replica's process put it together.
+    /// Opaque data from the replica's process.
     pub payload: Vec<u8>,
-    /// The address by which this machine reached the replica.
+    /// The local address from which this machine reached the replica.
     pub local_address: IpAddr,
 }
 
-/// Proves a token to the replica at an address, and has it prove the same; the answer to the request comes encrypted.
+/// Authenticates mutually with a replica by a token, and sends a request over the encrypted connection.
 pub async fn request_join(
     address: &HostPort,
     token: &JoinToken,

@@ -1,8 +1,6 @@
-//! A gateway's lease: it numbers commands and stripes, knows which are undecided, and publishes how far everything is decided.
+//! A gateway's lease: numbers commands and stripes, tracks which are undecided, and publishes watermarks.
 //!
-//! Invariant: a watermark never passes a command or a stripe whose fate is unknown, nor a read that still runs. So what is
-//! undecided stays so for ever: a ticket that is dropped without a word holds the watermark back, until the lease ends: by a
-//! word, or because its holder takes another one, as a gateway does that was killed and comes back.
+//! Invariant: a watermark never passes a command or stripe with an unknown outcome, or a read in progress. A ticket that is dropped undecided therefore holds the watermark back until the lease ends, either explicitly or when its holder acquires another, as a gateway does after a crash.
 
 mod numbers;
 mod tickets;
@@ -26,16 +24,16 @@ use tenfour_types::{BucketId, CommandId, ConfigVersion, LeaseId, MetaGroupId, St
 use tickets::TicketState;
 
 const PUBLISH_INTERVAL: Duration = Duration::from_secs(1);
-/// A lease without news of its own tells in every so many rounds how far its readers are.
+/// An idle lease publishes its read floor once in this many rounds.
 const IDLE_ROUNDS: u64 = 10;
-/// And only when the group has moved on by so many entries since, or something waits for it.
+/// It does so only if the group has advanced by this many entries, or a release is waiting for it.
 const IDLE_ENTRIES: u64 = 64;
-/// Watermarks of one round for a group that has things to let go: each does a bounded part of it, and after a backup millions may wait.
+/// Maximum number of watermarks per round for a group with pending releases. Each releases a bounded batch, and millions may be pending after a backup.
 const RELEASE_BATCHES_MAX: usize = 32;
-/// A group that takes longer for one is busy, and gets no more of them in this round.
+/// A group that takes longer than this for a batch is busy, and gets no more in this round.
 const RELEASE_TIME_MAX: Duration = Duration::from_millis(20);
 
-/// The lease. A clone is the same lease.
+/// A handle to a lease, shared between clones.
 #[derive(Clone)]
 pub struct Lease {
     shared: Arc<Shared>,
@@ -50,45 +48,45 @@ struct Shared {
 #[derive(Default)]
 struct State {
     commands: SequenceTracker,
-    /// Of all groups: a stripe that is named by one may be committed in another, which came out of it.
+    /// One sequence for all groups, because a stripe may be committed in a descendant of the group that its id names.
     stripes: SequenceTracker,
-    /// The reads that run, by the order in which they began.
+    /// Reads in progress, numbered in the order in which they started.
     reads: SequenceTracker,
     groups: BTreeMap<MetaGroupId, GroupState>,
-    /// Something of the gateway's own was decided since the last watermark.
+    /// A ticket was decided since the last watermark.
     has_new_decisions: bool,
-    /// Something waits to be let go until watermarks come.
+    /// Some group has releases that are waiting for watermarks.
     blocks_release: bool,
     ended: bool,
 }
 
-/// Why a watermark may be worth an entry.
+/// The reason for publishing a watermark.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum PublishReason {
-    /// The group has things to let go, and does a part of it with each watermark.
+    /// The group has pending releases, and processes a batch with each watermark.
     Release,
-    /// Something of the gateway's own was decided.
+    /// A ticket of this lease was decided.
     NewDecisions,
-    /// Something waits for this lease's readers.
+    /// A release is waiting for this lease's readers.
     BlocksRelease,
     Idle,
 }
 
 #[derive(Default)]
 struct GroupState {
-    /// Reads that began before this one may see what this group has, though they asked the one that it came out of.
+    /// Earlier reads may depend on this group's data, although they queried its parent.
     first_read: u64,
-    /// Log indexes that running reads saw, and how many of each.
+    /// Number of reads in progress at each log index.
     reads: BTreeMap<u64, usize>,
     /// The highest log index that was seen.
     highest_seen: u64,
-    /// What could have been published a round ago: a read that was answered then has its ticket by now.
+    /// The floor of the previous round. Any read that had its response by then holds a ticket by now.
     previous_floor: u64,
     published: Watermark,
 }
 
 impl GroupState {
-    /// One more read has seen this log index.
+    /// Registers a read at this log index.
     fn hold(&mut self, applied: u64) {
         self.highest_seen = self.highest_seen.max(applied);
         *self.reads.entry(applied).or_default() += 1;
@@ -121,7 +119,7 @@ impl Lease {
         match metadata.cluster(command).await? {
             Ok(ClusterDone::Lease(id)) => {
                 let mut state = State::default();
-                // Those that come later may have what a read is reading now.
+                // Register the existing groups now: groups that appear later may hold data of reads in progress.
                 for group in metadata.index_groups() {
                     state.group(group);
                 }
@@ -135,31 +133,29 @@ impl Lease {
         }
     }
 
-    /// Its id.
     pub fn id(&self) -> LeaseId {
         self.shared.id
     }
 
-    /// Whether the cluster has ended it: nothing is committed under it any more, and a new one is needed.
+    /// Whether the lease has ended, so that a new one is needed for commits.
     pub fn is_ended(&self) -> bool {
         self.shared.state.lock().ended
     }
 
-    /// The next command's name.
+    /// Allocates the next command id.
     pub fn command(&self) -> CommandTicket {
         let sequence = self.shared.state.lock().commands.allocate();
         CommandTicket { id: CommandId { lease: self.id(), sequence }, lease: self.clone() }
     }
 
-    /// The next stripe's name, for objects of a group.
+    /// Allocates the next stripe id, for objects of `group`.
     pub fn stripe(&self, group: MetaGroupId) -> StripeTicket {
         let counter = self.shared.state.lock().stripes.allocate();
         let id = StripeId { meta_group: group, lease: self.id(), counter };
         StripeTicket { id, lease: self.clone(), state: TicketState::Open }
     }
 
-    /// Holds what a read of a group saw at this log index, until the ticket is dropped. To be called at once after the answer
-    /// came, without a wait between; [`Lease::query`] has no such gap.
+    /// Keeps the data that a read saw at this log index until the ticket is dropped. Must be called immediately after the response, with no await in between; [`Lease::query`] avoids that gap.
     pub fn read(&self, group: MetaGroupId, applied: u64) -> ReadTicket {
         let mut state = self.shared.state.lock();
         state.group(group).hold(applied);
@@ -167,14 +163,14 @@ impl Lease {
         ReadTicket { number, group, applied, lease: self.clone() }
     }
 
-    /// A linearizable read whose answer stays readable (its bytes are not let go) until the ticket is dropped.
+    /// Reads linearizably, and keeps the result's data from being released until the ticket is dropped.
     pub async fn query(
         &self,
         group: MetaGroupId,
         query: IndexQuery,
     ) -> Result<(IndexResponseAt, ReadTicket), MetadataError> {
         let group = self.shared.metadata.group_for(&query, group);
-        // The answer cannot be older than what was seen before it was asked for.
+        // The response cannot be older than the highest index seen before the query.
         let highest_seen = self.shared.state.lock().group(group).highest_seen;
         let mut ticket = self.read(group, highest_seen);
         let (group, response) = self.shared.metadata.query_at(group, query).await?;
@@ -182,8 +178,7 @@ impl Lease {
         Ok((response, ticket))
     }
 
-    /// Ends the lease: nothing is committed under it any more, and what it left undecided is let go. To be called when
-    /// nothing runs under it.
+    /// Ends the lease, which rejects further commits and releases whatever it left undecided. Call it only when nothing is in flight.
     pub async fn end(self) -> Result<(), MetadataError> {
         self.shared.state.lock().ended = true;
         match self.shared.metadata.cluster(ClusterCommand::EndLease { lease: self.id() }).await? {
@@ -192,7 +187,7 @@ impl Lease {
         }
     }
 
-    /// Publishes the watermark of every group now, where there is news; the background does it every second.
+    /// Publishes the watermarks that have changed. A background task does this every second.
     pub async fn publish(&self) -> Result<(), MetadataError> {
         self.shared.publish(true).await
     }
@@ -214,7 +209,7 @@ async fn publish_while_held(shared: Weak<Shared>) {
 }
 
 impl Shared {
-    /// Shows that its holder lives, and looks whether the lease does: one that only reads would not notice.
+    /// Sends a heartbeat, and checks that the lease is still alive, which a read-only gateway would not otherwise notice.
     async fn keep_alive(&self) {
         if self.state.lock().ended {
             return;
@@ -246,11 +241,11 @@ impl Shared {
         Ok(())
     }
 
-    /// Whether something waits still for watermarks.
+    /// Returns whether any release is still waiting for watermarks.
     async fn publish_all(&self, has_new_decisions: bool) -> Result<bool, MetadataError> {
         let mut blocks_release = false;
         for group in self.metadata.index_groups() {
-            // How far the group is, for a floor that rises without reads of our own.
+            // The group's applied index lets the floor advance even without reads.
             let (waiting, applied) = self.pending_releases(group).await?;
             let can_release = waiting.is_some_and(|waiting| waiting.is_releasable);
             let is_held = || {
@@ -274,13 +269,13 @@ impl Shared {
         Ok(blocks_release)
     }
 
-    /// What a group has to let go, and the index of the last entry that it applied.
+    /// Returns a group's oldest pending release, and its applied index.
     async fn pending_releases(
         &self,
         group: MetaGroupId,
     ) -> Result<(Option<PendingRelease>, u64), MetadataError> {
         let response = match self.metadata.query(group, IndexQuery::PendingRelease).await {
-            // While the cluster is upgraded nobody says what waits.
+            // During an upgrade, the cluster may not support this query yet.
             Err(MetadataError::Level { .. }) => {
                 self.metadata.query(group, IndexQuery::IsEmpty { bucket: BucketId(0) }).await?
             }
@@ -293,8 +288,7 @@ impl Shared {
         Ok((waiting, response.applied))
     }
 
-    /// Repeats a watermark while there is more to be let go. Not a newer one: reads that were just answered have a round's time to be noted.
-    /// Between two the group has as long for others as the first of them took.
+    /// Repeats a watermark while more can be released. It is not advanced, because reads that have just completed get a round to register. Pauses for as long as each batch took, to leave the group time for other work.
     async fn drain_releases(&self, group: MetaGroupId, watermark: Watermark) -> Result<(), MetadataError> {
         for _ in 0..RELEASE_BATCHES_MAX {
             let took = self.send(group, watermark).await?;
@@ -308,7 +302,7 @@ impl Shared {
         Ok(())
     }
 
-    /// The watermark to publish, if it is worth it.
+    /// Returns the next watermark, if it is worth publishing.
     fn next_watermark(&self, group: MetaGroupId, applied: u64, reason: PublishReason) -> Option<Watermark> {
         let mut state = self.state.lock();
         let (commands_below, stripes_below) = (state.commands.watermark(), state.stripes.watermark());
@@ -334,7 +328,7 @@ impl Shared {
         is_worthwhile.then_some(watermark)
     }
 
-    /// Returns how long the group needed for it.
+    /// Commits a watermark, and returns how long that took.
     async fn send(&self, group: MetaGroupId, watermark: Watermark) -> Result<Duration, MetadataError> {
         let sequence = self.state.lock().commands.allocate();
         let envelope = Envelope {
@@ -346,7 +340,7 @@ impl Shared {
         let sent = self.metadata.commit(group, envelope).await;
         let took = started.elapsed();
         let mut state = self.state.lock();
-        // Repeating it does no harm, so its fate does not matter; what it holds back would.
+        // The command is idempotent, so decide it regardless of its outcome; otherwise it would hold the watermark back.
         state.commands.close(sequence);
         match sent? {
             Ok(_) => state.group(group).published = watermark,

@@ -1,6 +1,6 @@
-//! The cluster's level, as far as a handle knows it: it only rises, so that what was allowed once stays so.
+//! The client's view of the cluster's level. It only increases, so whatever was allowed stays allowed.
 //!
-//! Invariant: nothing that a newer level brought leaves a handle before the cluster is there: an older replica could not apply it.
+//! Invariant: a client sends nothing from a newer level until the cluster has reached it, because an older replica could not apply it.
 
 use crate::api::{ClusterCommand, ClusterQuery, ClusterResponse, LevelStatus};
 use crate::client::{Metadata, MetadataError};
@@ -8,17 +8,17 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tenfour_types::{CommandId, LeaseId, Level, Scaled};
 
-/// A cluster that is about to be raised is waited for so long.
+/// Time to wait for a level that is about to be raised.
 const RAISE_TIMEOUT: Duration = Duration::from_millis(500);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 impl Metadata {
-    /// What may be sent and stored in the cluster.
+    /// Returns the cached level of the cluster.
     pub fn level(&self) -> Level {
         Level(self.shared.level.load(Ordering::Relaxed))
     }
 
-    /// The cluster's level as it is now, and what keeps it there. Replicas that know nothing of levels speak the first.
+    /// Reads the cluster's level, and what prevents raising it. Replicas that predate levels count as level 1.
     pub async fn refresh_level(&self) -> Result<LevelStatus, MetadataError> {
         match self.query_cluster(ClusterQuery::Level).await {
             Ok(ClusterResponse::Level(mut status)) => {
@@ -39,7 +39,7 @@ impl Metadata {
         }
     }
 
-    /// Raises the cluster to the newest level that all of it speaks, now; a refusal says who does not speak it.
+    /// Raises the cluster to the highest level that all its processes support. The error names those that prevent it.
     pub async fn raise_level(&self) -> Result<Level, MetadataError> {
         let status = self.refresh_level().await?;
         if !status.behind.is_empty() {
@@ -57,7 +57,7 @@ impl Metadata {
         Ok(self.refresh_level().await?.level)
     }
 
-    /// Fails unless the cluster is at this level, or is raised to it shortly.
+    /// Fails unless the cluster is at this level, or reaches it shortly.
     pub async fn require_level(&self, needed: Level) -> Result<(), MetadataError> {
         let until = tokio::time::Instant::now() + RAISE_TIMEOUT.scaled();
         while needed > self.level() {

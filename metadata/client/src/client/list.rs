@@ -1,4 +1,4 @@
-//! LIST over all index groups: each is asked for one page, and the pages are merged in the order of keys.
+//! Listing over all index groups: fetches one page from each, and merges them in key order.
 
 use crate::api::index::{IndexResponse, VersionListEntry, VersionPage, VersionsRequest};
 use crate::api::{IndexQuery, ListEntry, ListPage, ListRequest};
@@ -6,8 +6,7 @@ use crate::client::{Metadata, MetadataError, invalid_response};
 use tenfour_types::ConfigVersion;
 
 impl Metadata {
-    /// One page over all groups, with the newest config version that any of them was fenced to. It contains everything that
-    /// was acknowledged before the call.
+    /// Returns one page over all groups, and the newest config version that any of them is fenced to. It reflects everything acknowledged before the call.
     pub async fn list(&self, request: ListRequest) -> Result<(ConfigVersion, ListPage), MetadataError> {
         let page = |response| match response {
             IndexResponse::List(page) => Some((page.entries, page.has_more)),
@@ -18,7 +17,7 @@ impl Metadata {
         Ok((version, ListPage { entries, has_more: more }))
     }
 
-    /// The same, of all versions.
+    /// Like `list`, for all versions.
     pub async fn list_versions(
         &self,
         request: VersionsRequest,
@@ -46,7 +45,7 @@ impl Metadata {
     }
 }
 
-/// What a page of either listing consists of.
+/// An entry of an object or version listing.
 trait Entry: PartialEq {
     fn sort_key(&self) -> &str;
     fn is_prefix(&self) -> bool;
@@ -70,10 +69,9 @@ impl Entry for VersionListEntry {
     }
 }
 
-/// Merges pages, each in order and with whether there are more; a common prefix that several groups have appears once. All versions of a key
-/// are in one group, so they stay in its order.
+/// Merges sorted pages, each with its truncation flag, and deduplicates common prefixes. All versions of a key are in one group, so their order is preserved.
 fn merge<E: Entry>(pages: Vec<(Vec<E>, bool)>, limit: usize) -> (Vec<E>, bool) {
-    // Behind the last entry of a group that has more, that group's next entry is not known.
+    // Stop at the earliest end of a truncated page, since that group's later entries are unknown.
     let bound = pages
         .iter()
         .filter(|(_, more)| *more)

@@ -1,4 +1,4 @@
-//! Index groups that are on some of the replicas: where they are, and who votes in which.
+//! Locations and membership of index groups that run on only some of the replicas.
 
 use crate::api::cluster::Locations;
 use crate::api::{ClusterCommand, ClusterQuery, ClusterResponse};
@@ -8,12 +8,12 @@ use std::time::{Duration, Instant};
 use tenfour_types::level::GROUPS_MOVE;
 use tenfour_types::{HostPort, MetaGroupId, Scaled};
 
-/// A change of members comes to its end within this, also one that was cut off halfway.
+/// Time allowed for a membership change to finish, even one that was interrupted.
 const MEMBERSHIP_CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 impl Metadata {
-    /// Which replicas have each index group; `None`: every replica has all.
+    /// Returns which replicas host each index group, or `None` if every replica hosts all.
     pub async fn locations(&self) -> Result<Option<Locations>, MetadataError> {
         if self.refresh_level().await?.level < GROUPS_MOVE {
             return Ok(None);
@@ -24,8 +24,7 @@ impl Metadata {
         }
     }
 
-    /// Adds a replica, running with an empty folder under an id that was never used, that votes in no group until groups move to it: it learns group 0 alone.
-    /// From then on groups move by themselves, unless an operator has said otherwise before. May be repeated.
+    /// Adds a replica as a learner of group 0 only; it votes in no group until groups move to it. It must be running with an empty directory and an unused id. Also enables automatic moves, unless an operator has configured them before. Idempotent.
     pub async fn add_host(&self, id: u64, address: impl Into<HostPort>) -> Result<(), MetadataError> {
         if self.locations().await?.is_none() {
             let spread = self.cluster(ClusterCommand::SpreadGroups { is_enabled: true }).await?;
@@ -34,7 +33,7 @@ impl Metadata {
         self.add_learner(id, address.into(), &[MetaGroupId(0)]).await
     }
 
-    /// Puts a replica in the place of another, in the groups which that has: it learns, and then votes where the other did. May be repeated.
+    /// Replaces a replica in all its groups: the new one joins as a learner, and then votes wherever the old one did. Idempotent.
     pub async fn replace_replica(
         &self,
         old: u64,
@@ -58,7 +57,7 @@ impl Metadata {
         Ok(())
     }
 
-    /// Who the members of a group are, once nobody changes them. A change that was cut off is completed by the group's leader.
+    /// Returns a group's members once no change is in progress. The group's leader completes an interrupted change.
     async fn stable_members_of(&self, group: MetaGroupId) -> Result<Members, MetadataError> {
         let deadline = Instant::now() + MEMBERSHIP_CHANGE_TIMEOUT.scaled();
         loop {
@@ -74,7 +73,7 @@ impl Metadata {
         }
     }
 
-    /// Has one group take a replica for a voter and let another one go, in one change.
+    /// Adds one voter to a group and removes another, in a single change.
     async fn change_voters_of(
         &self,
         group: MetaGroupId,
@@ -84,7 +83,7 @@ impl Metadata {
         self.change_members(group, &MembersRequest::ChangeVoters { added, removed }).await
     }
 
-    /// The same, if the members are still those that the log entry of this index made.
+    /// Like `change_voters_of`, but only if the membership is still that of log index `since`.
     pub async fn change_voters_at(
         &self,
         group: MetaGroupId,
@@ -95,7 +94,7 @@ impl Metadata {
         self.change_members(group, &MembersRequest::ChangeVotersIfUnchanged { since, added, removed }).await
     }
 
-    /// Has one group teach a replica everything. Returns when it has caught up.
+    /// Adds a learner to one group, and waits until it has caught up.
     pub async fn add_learner_to_group(
         &self,
         group: MetaGroupId,
@@ -105,7 +104,7 @@ impl Metadata {
         self.add_learner(id, address, &[group]).await
     }
 
-    /// Who the members of a group are, by its leader's confirmed word; `None` while they change.
+    /// Returns a group's members, as confirmed by its leader, or `None` during a change.
     pub async fn members_of(&self, group: MetaGroupId) -> Result<Option<Members>, MetadataError> {
         self.shared.router.read(Kind::Confirm, group, &()).await
     }

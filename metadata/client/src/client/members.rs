@@ -1,4 +1,4 @@
-//! For operators: how the replicas fare, and changing who they are.
+//! Operator functions: replica status and membership changes.
 
 use crate::client::{GroupStatus, Metadata, MetadataError, MetadataStatus, ReplicaStatus};
 use crate::net::{Frame, Kind, Link, LinkError, METRICS_REQUEST, MembersRequest};
@@ -12,30 +12,27 @@ use tenfour_types::level::HOST_NAMES;
 use tenfour_types::metrics::ReplicaMetrics;
 use tenfour_types::{HostPort, Level, MetaGroupId, Scaled};
 
-/// A replica tells its status within this.
+/// Timeout of a status request.
 pub(super) const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
-/// First pause before a voter that lags is asked again; it doubles.
+/// Initial delay before polling a lagging voter again; it doubles.
 const LAG_BACKOFF: Duration = Duration::from_millis(8);
-/// A replica says who it is within this.
+/// Timeout for learning a replica's id.
 const GREET_TIMEOUT: Duration = Duration::from_secs(5);
-/// A replica has read all of its tables within this.
+/// Timeout for a digest, for which a replica reads all its tables.
 const DIGEST_TIMEOUT: Duration = Duration::from_secs(600);
-/// A new replica catches up with one group within this, or the call is to be repeated.
+/// Time allowed for a new replica to catch up with one group, after which the call must be repeated.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// For how long a replica has had something to write out to the tables of a group, without doing it.
+/// How long a replica's pending flush of a group's tables has been waiting.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct FlushWait {
-    /// The replica.
     pub replica: u64,
-    /// The group.
     pub group: MetaGroupId,
-    /// For how long.
     pub duration: Duration,
 }
 
 impl Metadata {
-    /// Every replica that this handle knows of, asked at once. Voters that lag behind their leader get up to a second to reach the position that it reported.
+    /// Queries all known replicas concurrently. Voters that lag behind their leader get up to a second to reach the position that it reported.
     pub async fn status(&self) -> Result<MetadataStatus, MetadataError> {
         let deadline = Instant::now() + STATUS_TIMEOUT.scaled();
         let known = self.shared.router.all();
@@ -43,7 +40,7 @@ impl Metadata {
         let learn = async |link: &Link| futures::join!(fetch_status(link), self.discover_from(link)).0;
         let mut responses = join_all(known.iter().map(|link| learn(link))).await;
         let links = self.shared.router.all();
-        // Replicas that nobody had told this handle of.
+        // Also query the replicas that were just discovered.
         let learned = links.iter().filter(|link| !known.iter().any(|known| Arc::ptr_eq(known, link)));
         responses.extend(join_all(learned.map(|link| fetch_status(link))).await);
         let mut status = MetadataStatus { replicas: Vec::new(), unreachable: Vec::new() };
@@ -53,7 +50,7 @@ impl Metadata {
                 None => status.unreachable.push(address),
             }
         }
-        // Where a replica was configured once and none is a member any more, nobody is missed.
+        // Ignore configured addresses that no longer belong to a member.
         let members = self.shared.replicas.borrow().addresses.clone();
         status.unreachable.retain(|at| members.is_empty() || members.values().any(|member| member == at));
         status.replicas.sort_by_key(|(_, replica)| replica.replica);
@@ -69,17 +66,16 @@ impl Metadata {
         Ok(status)
     }
 
-    /// For how long full memtables have waited to be written out, on each replica that tells it: about zero, unless that has stopped and the
-    /// replica's memory and disk fill up. Looked at from time to time.
+    /// Returns how long full memtables have waited to be flushed, on each replica that reports it. The value is sampled periodically, and is near zero unless flushing has stalled and the replica's memory and disk are filling up.
     pub async fn flush_waits(&self) -> Vec<FlushWait> {
         let links = self.shared.router.all();
-        // What is asked with anything at all is answered with this behind the status.
+        // Any non-empty request body makes the replica append the flush waits to its status.
         let requests = links.iter().map(|link| async move {
             let response: Option<(ReplicaStatus, Vec<(MetaGroupId, Duration)>)> =
                 query_replica(link, Kind::Status, 0, &true, STATUS_TIMEOUT.scaled()).await;
             response
         });
-        // One that has several addresses tells it several times.
+        // Deduplicate replicas that have several addresses.
         let mut waits = BTreeMap::new();
         for (status, groups) in join_all(requests).await.into_iter().flatten() {
             waits.extend(groups.into_iter().map(|(group, waits)| ((status.replica, group), waits)));
@@ -90,21 +86,20 @@ impl Metadata {
             .collect()
     }
 
-    /// How long the replicas take that answer, by their ids.
+    /// Returns the latency metrics of the replicas that respond, by id.
     pub async fn metrics(&self) -> BTreeMap<u64, ReplicaMetrics> {
         let links = self.shared.router.all();
         let requests = links.iter().map(|link| async move {
             let response =
                 call_replica(link, Kind::Status, 0, &METRICS_REQUEST, STATUS_TIMEOUT.scaled()).await?;
-            // One of an earlier version answers with something else, which ends elsewhere.
+            // An earlier version responds with another type, which fails to decode.
             response.decode::<(u64, ReplicaMetrics)>()
         });
-        // One that has several addresses tells it several times.
+        // The map deduplicates replicas that have several addresses.
         join_all(requests).await.into_iter().flatten().collect()
     }
 
-    /// What the tables of a group hold on each replica that answers: its address, the index of the last entry that it applied, and the
-    /// digest of all rows. At the same index all have the same. Each reads all of its rows for it.
+    /// Returns each responding replica's address, applied index and digest of a group's tables. Digests at the same index must be equal. Each replica reads all its rows.
     pub async fn digests(&self, group: MetaGroupId) -> Vec<(HostPort, u64, [u8; 16])> {
         let links = self.shared.router.all();
         let requests = links.iter().map(|link| async move {
@@ -115,7 +110,7 @@ impl Metadata {
         join_all(requests).await.into_iter().flatten().collect()
     }
 
-    /// The id of the replica that answers at an address, member or not.
+    /// Returns the id of the replica at an address, whether or not it is a member.
     pub async fn replica_at(&self, address: impl Into<HostPort>) -> Result<u64, MetadataError> {
         let address = address.into();
         let link = self.shared.router.link_to(&address);
@@ -128,8 +123,7 @@ impl Metadata {
         }
     }
 
-    /// Adds a replica, running with an empty folder under an id that was never used, to all groups: it learns, and does not
-    /// vote yet. Returns when it has caught up. May be repeated.
+    /// Adds a replica to all groups as a learner, and waits until it has caught up. It must be running with an empty directory and an unused id. Idempotent.
     pub async fn add_replica(&self, id: u64, address: impl Into<HostPort>) -> Result<(), MetadataError> {
         let (address, mut next) = (address.into(), Some(MetaGroupId(0)));
         while let Some(group) = next {
@@ -167,13 +161,12 @@ impl Metadata {
         Ok(())
     }
 
-    /// Lets a replica vote that was added, and takes another out, in one change of each group; all others stay what they are. Who was taken out
-    /// may be stopped. May be repeated.
+    /// Promotes a learner and removes another replica, in one change per group. The removed replica may then be stopped. Idempotent.
     pub async fn change_voters(&self, added: Option<u64>, removed: Option<u64>) -> Result<(), MetadataError> {
         let mut next = Some(MetaGroupId(0));
         while let Some(group) = next {
             let request = match self.level() {
-                // Replicas of the first level are told all voters, and let everyone else go.
+                // Level 1 replicas need the full set of voters, and remove all other members.
                 Level::FIRST => MembersRequest::SetVoters(self.voters_with(group, added, removed).await?),
                 _ => MembersRequest::ChangeVoters { added, removed },
             };
@@ -196,13 +189,12 @@ impl Metadata {
         Ok(voters.iter().copied().filter(|voter| Some(*voter) != removed).chain(added).collect())
     }
 
-    /// Has a group take in a replica whose store was lost, under its new id, in its own place. May be repeated.
+    /// Lets a replica that lost its store rejoin a group under its new id. Idempotent.
     pub async fn rejoin_group(&self, group: MetaGroupId, id: u64) -> Result<(), MetadataError> {
         self.change_members(group, &MembersRequest::Rejoin { id }).await
     }
 
-    /// The next group in which the members are to be changed. Behind the last one that this handle knows there may be others, which came by splits while the
-    /// first were changed, and have the members of before. Those that come later have the new ones.
+    /// Returns the next group whose membership must be changed. After the last known one, refreshes the config, because concurrent splits may have created groups with the old members. Groups created later inherit the new ones.
     pub(super) async fn group_after(&self, group: MetaGroupId) -> Result<Option<MetaGroupId>, MetadataError> {
         let next = || self.index_groups().into_iter().find(|other| *other > group);
         if next().is_none() {
@@ -224,8 +216,7 @@ impl Metadata {
     }
 }
 
-/// Polls a replica until it has reached the targets of the groups in which it votes, at least once, and updates the positions of those that lagged. Under
-/// load every follower is a few entries behind at any instant; only one that stays behind cannot stand in for another.
+/// Polls a replica at least once, until it has reached the targets of the groups in which it votes, and updates the positions of those that lagged. Under load every follower is always a few entries behind; only one that stays behind cannot replace another.
 async fn await_catch_up(
     link: &Link,
     replica: &mut ReplicaStatus,
@@ -257,7 +248,7 @@ async fn status_of(link: &Link) -> Option<ReplicaStatus> {
     query_replica(link, Kind::Status, 0, &(), STATUS_TIMEOUT.scaled()).await
 }
 
-/// Asks one replica, whoever leads.
+/// Queries one replica, whether or not it is a leader.
 pub(super) async fn query_replica<T: DeserializeOwned>(
     link: &Link,
     kind: Kind,

@@ -1,8 +1,6 @@
-//! The handle that everyone else uses: it finds leaders, reconnects, and sends a command again under the same id.
+//! The metadata client, which finds leaders, reconnects, and retransmits commands under the same id.
 //!
-//! It holds no state of the cluster but caches, each with its version; a linearizable answer says which version it was given
-//! under. A command whose outcome is not known when the deadline passes is reported as [`MetadataError::OutcomeUnknown`], never
-//! as failed.
+//! It holds only versioned caches of the cluster's state, and each linearizable response carries the version under which it was produced. A command whose outcome is unknown at the deadline is reported as [`MetadataError::OutcomeUnknown`], never as failed.
 
 mod config;
 mod export;
@@ -49,19 +47,16 @@ use tenfour_types::{ClusterId, CommandId, Epoch, HostPort, LeaseId, Level, MetaG
 use thiserror::Error;
 use tokio::sync::{Mutex, watch};
 
-/// A heartbeat is given up after this.
 const HEARTBEAT_DEADLINE: Duration = Duration::from_millis(1500);
 
-/// What a handle has to know.
+/// Configuration of a metadata client.
 #[derive(Clone)]
 pub struct MetadataConfig {
-    /// The cluster.
     pub cluster: ClusterId,
-    /// The cluster's secret.
     pub cluster_key: ClusterKey,
-    /// The replicas; one that answers is enough, others are learned.
+    /// Addresses of replicas. One reachable replica is enough to discover the others.
     pub peers: Vec<HostPort>,
-    /// A request is given up after this.
+    /// Timeout of a request, including retries.
     pub deadline: Duration,
 }
 
@@ -73,44 +68,44 @@ impl MetadataConfig {
     }
 }
 
-/// Why there is no answer.
+/// Error of a metadata request.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum MetadataError {
-    /// Nothing happened: no leader took it before the deadline.
+    /// No leader accepted the request before the deadline; it had no effect.
     #[error("the metadata service is unavailable: {0}")]
     Unavailable(String),
-    /// The deadline passed after it was sent: it happened, or not, or will still.
+    /// The deadline passed after the command was sent. It may have been applied, or may still be.
     #[error("timed out waiting for the metadata service: the command may or may not have been applied")]
     OutcomeUnknown,
-    /// Nothing happened: no replica is of this cluster, or holds this key.
+    /// No replica has this cluster id and key; the request had no effect.
     #[error("no replica matches this cluster id and cluster key: {0}")]
     ClusterMismatch(String),
-    /// Nothing happened: the request itself is at fault.
+    /// The request itself is invalid; it had no effect.
     #[error("the metadata service rejected the request: {0}")]
     Rejected(String),
-    /// Nothing happened: somebody in the cluster would not understand it yet.
+    /// Some process in the cluster does not support the request yet; it had no effect.
     #[error(
         "this requires level {needed}, but the cluster is at level {level} until its upgrade completes: run `tenfour admin level` to see what it is waiting for"
     )]
     Level {
-        /// What the request is of.
+        /// The level that the request requires.
         needed: Level,
-        /// The cluster's.
+        /// The cluster's level.
         level: Level,
     },
-    /// Nothing happened: a group was split while all were asked, and the handle knows the new ones by now.
+    /// A group was split during a request to all groups; it had no effect. The client now knows the new groups.
     #[error("a metadata group was just split: retry the request")]
     GroupSplit,
 }
 
 impl MetadataError {
-    /// Whether the same request, sent again, can succeed; a command only under the same id.
+    /// Whether a retry can succeed. A command must be retried under the same id.
     pub fn is_retryable(&self) -> bool {
         matches!(self, Self::Unavailable(_) | Self::OutcomeUnknown | Self::Level { .. } | Self::GroupSplit)
     }
 }
 
-/// The handle. A clone is the same handle.
+/// A handle to the metadata service, shared between clones.
 #[derive(Clone)]
 pub struct Metadata {
     shared: Arc<Shared>,
@@ -119,19 +114,19 @@ pub struct Metadata {
 struct Shared {
     router: Router,
     map: ArcSwap<ClusterMap>,
-    /// Of the map, for who waits for the next one.
+    /// Publishes the map's epoch to waiters.
     epoch: watch::Sender<Epoch>,
     config: ArcSwap<Config>,
     scope: ConfigScope,
     /// Held while all pages of the config are loaded.
     loading: Mutex<()>,
     replicas: watch::Sender<Replicas>,
-    /// Only rises.
+    /// Only increases.
     level: AtomicU16,
 }
 
 impl Metadata {
-    /// Finds the cluster, reads its map and config, and follows them from then on.
+    /// Connects to the cluster, reads its map and config, and keeps them up to date.
     pub fn connect(config: MetadataConfig) -> BoxFuture<'static, Result<Self, MetadataError>> {
         Self::connect_with(config, ConfigScope::Full)
     }
@@ -151,7 +146,7 @@ impl Metadata {
         })
     }
 
-    /// A handle that has not asked anything yet, whose map and config are empty and stay so unless they are refreshed. Of the config it loads only the slots.
+    /// Creates a handle without contacting the cluster. Its map and config stay empty until refreshed, and it loads only the config's slots.
     pub fn unconnected(config: &MetadataConfig) -> Self {
         Self::unconnected_with(config, ConfigScope::Slots)
     }
@@ -171,19 +166,19 @@ impl Metadata {
         Self { shared: Arc::new(shared) }
     }
 
-    /// The newest map that this handle knows.
+    /// Returns the cached map.
     pub fn map(&self) -> Arc<ClusterMap> {
         self.shared.map.load_full()
     }
 
-    /// Waits until this handle knows a newer map than that of `epoch`.
+    /// Waits for a map newer than `epoch`.
     pub async fn map_after(&self, epoch: Epoch) -> Arc<ClusterMap> {
-        // Ends early only without a handle, and this is one.
+        // This cannot fail, because `self` keeps the sender alive.
         let _ = self.shared.epoch.subscribe().wait_for(|known| *known > epoch).await;
         self.map()
     }
 
-    /// The map as it is now, linearizably.
+    /// Reads the current map linearizably.
     pub async fn refresh_map(&self) -> Result<Arc<ClusterMap>, MetadataError> {
         let Some(map) = self.newer_map().await? else { return Ok(self.map()) };
         replace_if_newer(&self.shared.map, map, |map| map.epoch);
@@ -194,13 +189,12 @@ impl Metadata {
         Ok(map)
     }
 
-    /// The newest config that this handle knows.
+    /// Returns the cached config.
     pub fn config(&self) -> Arc<Config> {
         self.shared.config.load_full()
     }
 
-    /// A command for group 0; answered after its fences are committed in every index group. Sent again under the same
-    /// (random) id when a leader is lost, so it happens once.
+    /// Sends a command to group 0, and returns once its fences are committed in every index group. If a leader is lost, it is retransmitted under the same random id, so it is applied once.
     pub async fn cluster(&self, command: ClusterCommand) -> Result<ClusterReply, MetadataError> {
         self.require_level(CLUSTER_COMMANDS.level_of(&command)).await?;
         // Such a document might not fit into a Raft entry, so the state machine would never see it.
@@ -240,9 +234,9 @@ impl Metadata {
         self.shared.router.read(Kind::ClusterQuery, MetaGroupId(0), &query).await
     }
 
-    /// A node's sign of life; answered with what the leader wants to be known. Given up soon: the next one comes anyway.
+    /// Sends a node's heartbeat. The timeout is short, since the next heartbeat follows anyway.
     ///
-    /// One with `is_opening` is refused with [`MetadataError::Level`] while the cluster is at the first level: there it would say that the node serves.
+    /// At level 1, a heartbeat with `is_opening` fails with [`MetadataError::Level`], because the leader would take it to mean that the node is serving.
     pub async fn heartbeat(&self, heartbeat: Heartbeat) -> Result<HeartbeatResponse, MetadataError> {
         let level = self.level();
         if heartbeat.is_opening && level == Level::FIRST {
@@ -257,14 +251,13 @@ impl Metadata {
             .await
     }
 
-    /// Takes a lease, and ends the earlier ones of the same `holder`: a name that a gateway keeps over its restarts and shares
-    /// with no other; an empty one ends none.
+    /// Acquires a lease, and ends the earlier ones of `holder`, a gateway name that is unique and stable across restarts. An empty name ends none.
     pub async fn lease(&self, holder: &str) -> Result<Lease, MetadataError> {
         Lease::acquire(self, holder).await
     }
 }
 
-/// Puts `new` into a cache unless what is there is as new.
+/// Stores `new` in the cache, unless the cached value is at least as new.
 fn replace_if_newer<T, V: Ord>(cache: &ArcSwap<T>, new: Arc<T>, version: impl Fn(&T) -> V) {
     cache.rcu(|known| if version(known) < version(&new) { Arc::clone(&new) } else { Arc::clone(known) });
 }

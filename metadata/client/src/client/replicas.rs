@@ -1,4 +1,4 @@
-//! Where the replicas are now, whatever the configuration says: the handle learns it from whoever it asks, and tells who wants to remember it.
+//! Discovers the replicas' current addresses, which may differ from the configured ones, and publishes them to subscribers.
 
 use super::Metadata;
 use super::members::{STATUS_TIMEOUT, query_replica};
@@ -7,32 +7,32 @@ use std::collections::BTreeMap;
 use tenfour_types::{HostPort, Level, Scaled};
 use tokio::sync::watch;
 
-/// Replicas from this level on say since when the members are members.
+/// From this level on, replicas report the log id of their membership.
 const MEMBERSHIP_LOG_ID_LEVEL: Level = Level(3);
 
 /// The members of the metadata service.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Replicas {
-    /// Term and index of the change that made them members: a replica that was taken out goes on to tell older ones.
+    /// Term and index of the membership entry, needed because a removed replica keeps reporting an older membership.
     since: (u64, u64),
-    /// Where each is, by id.
+    /// Addresses by replica id.
     pub addresses: BTreeMap<u64, HostPort>,
 }
 
 impl Metadata {
-    /// The replicas as of the newest change that this handle has heard of; none before one has told it.
+    /// Subscribes to the newest known membership, which is empty until a replica has reported it.
     pub fn replicas(&self) -> watch::Receiver<Replicas> {
         self.shared.replicas.subscribe()
     }
 
-    /// Asks those that are connected already.
+    /// Queries the replicas that are already connected.
     pub(super) async fn discover_replicas(&self) {
         for link in self.shared.router.all().iter().filter(|link| link.connected().is_some()) {
             self.discover_from(link).await;
         }
     }
 
-    /// Remembers the addresses of all members that a replica tells, so that they are found also when all that are configured have moved away.
+    /// Learns all member addresses from a replica, so that the service can be found even if all configured replicas have moved.
     pub(super) async fn discover_from(&self, link: &Link) {
         let Ok(pipe) = link.connection().await else { return };
         let time_limit = STATUS_TIMEOUT.scaled();

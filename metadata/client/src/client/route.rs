@@ -1,7 +1,6 @@
-//! Finding the leader of a group and staying with it.
+//! Finds each group's leader, and routes requests to it.
 //!
-//! The replica that last answered for a group is asked first. One that does not lead says who does; one that is silent for
-//! [`ATTEMPT_TIMEOUT`] is passed over. All attempts of a command carry the same bytes, so it happens once.
+//! The replica that last responded for a group is tried first. A follower redirects to the leader, and a replica that is silent for [`ATTEMPT_TIMEOUT`] is skipped. All attempts of a command carry the same bytes, so it is applied once.
 
 use crate::client::{MetadataConfig, MetadataError};
 use crate::net::{ATTEMPT_TIMEOUT, ExpectedPeer, Frame, Hello, Identity, Kind, Link, LinkError, Role};
@@ -15,20 +14,19 @@ use tenfour_types::backoff::Backoff;
 use tenfour_types::bugs::{Bug, is_planted};
 use tenfour_types::{HostPort, MetaGroupId, Scaled};
 
-/// Commands of group 0 wait for their fences, so they are waited for longer.
+/// Longer, because commands of group 0 wait for their fences.
 const CLUSTER_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(8);
-/// So is a change of members, which ends when the new one has caught up.
+/// Longer, because a membership change waits for the new replica to catch up.
 const MEMBERS_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(30);
-/// A node whose leader vanished without a word asks the others within the same heartbeat: otherwise the new leader would not hear of it for as long as it takes
-/// to call it down.
+/// Short enough to try other replicas within the same heartbeat if the leader vanishes. Otherwise the new leader might mark the node down before hearing from it.
 const HEARTBEAT_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(700);
-/// Rest between rounds over the replicas while there is no leader; doubled up to the second, and spread by chance: everybody waits for the same one.
+/// Bounds of the backoff between rounds over the replicas while there is no leader. It doubles, with jitter, since all clients wait for the same leader.
 const BACKOFF_RANGE: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(100));
-/// Most replicas that are remembered beyond the configured ones, where there are no more of them.
+/// Default limit on the addresses remembered beyond the configured ones.
 const LEARNED_MAX: usize = 16;
-/// The same while all of them are connected: each may lead a group.
+/// The limit while all of them are connected, since each may lead a group.
 const CONNECTED_MAX: usize = 128;
-/// Groups whose leaders are remembered.
+/// Number of groups whose leaders are cached.
 const GROUPS_MAX: usize = 128;
 
 pub(super) struct Router {
@@ -36,22 +34,22 @@ pub(super) struct Router {
     deadline: Duration,
     links: RwLock<Vec<Arc<Link>>>,
     configured: usize,
-    /// How many may be learned.
+    /// Current limit on learned addresses.
     learned_max: AtomicUsize,
-    /// Which of the learned ones is to be forgotten next, unless it is connected: about the oldest.
+    /// The next learned address to evict unless it is connected; approximately the oldest.
     oldest: AtomicUsize,
     /// Position in `links` of each group's likely leader.
     leaders: Vec<AtomicUsize>,
 }
 
-/// What came of asking one replica.
+/// The result of sending a request to one replica.
 enum Attempt {
     Response(Frame),
-    /// Nothing happened there; the leader may be at this position.
+    /// The request had no effect. Holds the likely leader's position, if known, and the reason.
     Redirect(Option<usize>, String),
-    /// It may have been done.
+    /// The request may have been applied.
     OutcomeUnknown,
-    /// Not a replica of ours, or we are none of theirs.
+    /// The peer has another cluster id or key.
     WrongPeer(String),
 }
 
@@ -75,7 +73,7 @@ impl Router {
         }
     }
 
-    /// Sends a command until it is decided.
+    /// Retransmits a command until it is decided or the deadline passes.
     pub(super) async fn command<T: DeserializeOwned>(
         &self,
         kind: Kind,
@@ -85,7 +83,7 @@ impl Router {
         self.request(kind, group, request, self.deadline, MetadataError::OutcomeUnknown).await
     }
 
-    /// Sends a read until it is answered.
+    /// Retries a read until it succeeds or the deadline passes.
     pub(super) async fn read<T: DeserializeOwned>(
         &self,
         kind: Kind,
@@ -96,8 +94,7 @@ impl Router {
         self.request(kind, group, request, self.deadline, timeout_error).await
     }
 
-    /// `late` is the error once the request may have been taken by a replica that did not answer. When it is
-    /// [`MetadataError::OutcomeUnknown`], nothing that comes after says that the request did not happen.
+    /// `timeout_error` is returned if a replica may have received the request without responding. If it is [`MetadataError::OutcomeUnknown`], no later error is reported as a definite failure.
     pub(super) async fn request<T: DeserializeOwned>(
         &self,
         kind: Kind,
@@ -115,7 +112,7 @@ impl Router {
             at = rand::random_range(0..self.replicas());
         }
         let first = at;
-        // Replicas that were of no help in this round: a hint that names one of them is not followed.
+        // Replicas that have failed in this round; redirects to them are ignored.
         let mut failed_replicas = Vec::new();
         let mut wrong_peers = 0;
         loop {
@@ -126,14 +123,14 @@ impl Router {
             match self.attempt(&self.link(at), kind, group, request, remaining).await {
                 Ok(Attempt::Response(frame)) => {
                     self.set_leader(group, at);
-                    // A command that was answered happened, whatever the answer says.
+                    // A command that got a reply was applied, even if the reply cannot be decoded.
                     return frame.decode_extensible().ok_or(if is_command {
                         timeout_error
                     } else {
                         super::invalid_response()
                     });
                 }
-                // A refusal speaks of its own attempt only, not of one that was lost before.
+                // A rejection says nothing about an earlier attempt that was lost.
                 Err(error) => return Err(if lost && is_command { timeout_error } else { error }),
                 Ok(Attempt::Redirect(hint, text)) => {
                     failed_replicas.push(at);
@@ -167,7 +164,7 @@ impl Router {
         }
     }
 
-    /// One replica's answer. An error is final.
+    /// Sends the request to one replica. An error is final.
     async fn attempt(
         &self,
         link: &Link,
@@ -210,7 +207,7 @@ impl Router {
         })
     }
 
-    /// The position of a replica: by its id where a connection told it, else by its address, which is learned.
+    /// Returns a replica's position, by its id if it is connected, or else by learning its address.
     fn find(&self, id: u64, address: &str) -> Option<usize> {
         let links = self.links.read();
         let by_id = links.iter().position(|link| link.connected().is_some_and(|pipe| pipe.replica == id));
@@ -221,12 +218,12 @@ impl Router {
         Some(self.learn(&address.parse().ok()?))
     }
 
-    /// There are so many replicas, and all of them are remembered.
+    /// Raises the limit on learned addresses to fit this many replicas.
     pub(super) fn reserve(&self, replicas: usize) {
         self.learned_max.fetch_max(2 * replicas, Ordering::Relaxed);
     }
 
-    /// The position of the replica at an address, which is remembered. When there are too many, the oldest is forgotten that is not connected.
+    /// Remembers an address, and returns its position. At the limit, evicts the oldest one that is not connected.
     pub(super) fn learn(&self, address: &HostPort) -> usize {
         let known = |links: &[Arc<Link>]| links.iter().position(|link| link.address() == address);
         let at = known(&self.links.read());
@@ -255,7 +252,7 @@ impl Router {
         self.configured + at
     }
 
-    /// A connection of its own, to whichever replica answers there.
+    /// Creates a separate link to whichever replica is at `address`.
     pub(super) fn link_to(&self, address: &HostPort) -> Link {
         Link::new(address.clone(), self.identity.clone(), ExpectedPeer::AnyReplica)
     }
@@ -276,7 +273,7 @@ impl Router {
         let links = self.links.read();
         match links.get(at % links.len().max(1)) {
             Some(link) => Arc::clone(link),
-            // Without any address there is nobody to ask: an address that refuses connections.
+            // No addresses are known, so use one that refuses connections.
             None => Arc::new(Link::new(([127, 0, 0, 1], 0), self.identity.clone(), ExpectedPeer::AnyReplica)),
         }
     }
@@ -306,7 +303,7 @@ mod tests {
 
     const CLUSTER: ClusterId = ClusterId([3; 16]);
 
-    /// A replica that gives every request this answer, or breaks the connection.
+    /// Starts a mock replica that responds to every request with `response`, or disconnects if it is `None`.
     async fn replica(id: u64, response: Option<Kind>) -> SocketAddr {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
@@ -327,7 +324,7 @@ mod tests {
         address
     }
 
-    /// A machine that is gone: connections to it stand, and nothing answers.
+    /// Starts a mock replica that accepts connections but never responds.
     async fn silent_replica() -> SocketAddr {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
@@ -368,9 +365,9 @@ mod tests {
         let rejected = MetadataError::Rejected("no".to_owned());
         assert_eq!(request_error([None, Some(Kind::Rejected)], unknown()).await, unknown());
         assert_eq!(request_error([Some(Kind::Rejected), None], unknown()).await, rejected);
-        // It was answered: it happened, though the answer is not readable (no bool begins as that text does).
+        // A reply means that the command was applied, although it cannot be decoded as a `bool`.
         assert_eq!(request_error([Some(Kind::NotLeader), Some(Kind::Done)], unknown()).await, unknown());
-        // A read has no outcome to be in doubt of.
+        // A read never has an unknown outcome.
         let timeout_error = MetadataError::Unavailable("late".to_owned());
         assert_eq!(request_error([None, Some(Kind::Rejected)], timeout_error).await, rejected);
     }

@@ -1,58 +1,53 @@
-//! How the metadata service fares, for operators.
+//! Status of the metadata service, for operators.
 
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use tenfour_types::{HostPort, MetaGroupId};
 
-/// A voter that lacks more entries than these has to catch up before it can stand in for another.
+/// A voter that lags by more entries than this must catch up before it counts towards fault tolerance.
 const LAG_ENTRIES_MAX: u64 = 5_000;
 
 /// A group as one replica sees it.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct GroupStatus {
-    /// The group.
     pub group: MetaGroupId,
     /// The leader that the replica follows.
     pub leader: Option<u64>,
     /// Its term.
     pub term: u64,
-    /// Who votes.
     pub voters: Vec<u64>,
-    /// Who only learns.
     pub learners: Vec<u64>,
     /// The index of the last entry of the replica's log.
     pub last_log_index: u64,
     /// The index of the last entry that the replica applied.
     pub applied_index: u64,
-    /// Up to here the replica's log was purged.
+    /// The replica's log has been purged up to this index.
     pub purged_index: u64,
 }
 
 /// All groups as one replica sees them.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ReplicaStatus {
-    /// The replica.
     pub replica: u64,
-    /// By id.
+    /// Ordered by group id.
     pub groups: Vec<GroupStatus>,
 }
 
-/// The whole service.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct MetadataStatus {
-    /// The replicas that answer, by id, and where.
+    /// The replicas that responded, with their addresses, ordered by id.
     pub replicas: Vec<(HostPort, ReplicaStatus)>,
-    /// The addresses where none answers, though a member is there, or may be.
+    /// Addresses of members, or possible members, that did not respond.
     pub unreachable: Vec<HostPort>,
 }
 
 impl MetadataStatus {
-    /// The group as its leader sees it, or as whoever has applied the most.
+    /// Returns the leader's view of the group, or else that of the most advanced replica.
     pub fn group(&self, group: MetaGroupId) -> Option<&GroupStatus> {
         self.best_view(group).map(|(_, view)| view)
     }
 
-    /// The leader of a group, if it answers. One that was replaced and has not heard of it is none.
+    /// Returns the group's leader, if it responded. A deposed leader that has not noticed does not count.
     pub fn leader(&self, group: MetaGroupId) -> Option<u64> {
         self.best_view(group)
             .filter(|(replica, view)| view.leader == Some(*replica))
@@ -79,25 +74,25 @@ impl MetadataStatus {
         views.max_by_key(|(replica, view)| (view.leader == Some(*replica), view.term, view.applied_index))
     }
 
-    /// How many more replicas may be lost before some group has no majority; `None` when one has none now.
+    /// Returns how many more replicas can fail before some group loses its majority, or `None` if one already has.
     pub fn tolerated_failures(&self) -> Option<usize> {
         self.groups().map(|view| self.voters(view).0.checked_sub(view.voters.len() / 2 + 1)).min()?
     }
 
-    /// Of a group's voters, as its leader sees it, how many are up to date, and how many answer but are behind.
+    /// Returns how many of a group's voters are up to date, and how many respond but lag.
     ///
-    /// A voter is behind if it lacks any entry that the leader had applied: [`Metadata::status`](crate::Metadata::status) has given it a second to get there.
+    /// A voter lags if it lacks any entry that the leader had applied; [`Metadata::status`](crate::Metadata::status) has already given it a second to catch up.
     pub fn voters(&self, leader: &GroupStatus) -> (usize, usize) {
-        // Without a leader nobody learns what is committed, so small differences mean nothing.
+        // Without a leader, replicas do not learn the commit index, so small differences are meaningless.
         let required = if self.leader(leader.group).is_some() { leader.applied_index } else { 0 };
-        // One that has several addresses answers several times.
+        // A replica with several addresses appears several times; use the first.
         let applied = |voter: &u64| {
             let (_, replica) = self.replicas.iter().find(|(_, replica)| replica.replica == *voter)?;
             let view = replica.groups.iter().find(|view| view.group == leader.group)?;
-            // Who knows of no voters has lost its store.
+            // A replica that knows no voters has lost its store.
             (!view.voters.is_empty()).then_some(view.applied_index)
         };
-        // What the leader's log has no more comes with a whole snapshot.
+        // A replica behind the leader's purged index needs a full snapshot.
         let is_caught_up = |applied: &u64| {
             applied + LAG_ENTRIES_MAX >= leader.last_log_index
                 && *applied >= leader.purged_index.max(required)

@@ -1,9 +1,6 @@
-//! Cuts fjall's newest journal behind its last intact batch.
+//! Truncates fjall's newest journal after its last intact batch.
 //!
-//! What was committed since the last checkpoint was never synced, so a power cut may leave any of its pages unwritten, in any order.
-//! fjall drops a last batch that is incomplete, but refuses to open when a batch is complete and its checksum is wrong, which
-//! a page of zeros in the middle of a value brings about. Everything behind the last intact batch is replayed from the Raft log
-//! anyway. Only the newest journal is cut: older ones were synced when they were sealed, so damage to them is no power cut.
+//! Commits since the last checkpoint were never synced, so a power cut may leave any of their pages unwritten. fjall drops an incomplete last batch, but refuses to open if a complete batch has a wrong checksum, as after a zeroed page within a value. The Raft log replays everything after the last intact batch anyway. Older journals are not truncated: they were synced when sealed, so damage to them is not from a power cut.
 //!
 //! The format is that of fjall 3 (`journal/entry.rs`); numbers are little-endian:
 //! ```text
@@ -24,10 +21,10 @@ const ITEM: u8 = 2;
 const END: u8 = 3;
 const CLEAR: u8 = 4;
 const MAGIC: [u8; 4] = [b'F', b'J', b'L', 3];
-/// Longest stored value that is believed: far above any row.
+/// Maximum plausible length of a stored value; far above any row.
 const VALUE_BYTES_MAX: u32 = 1 << 28;
 
-/// Cuts the newest journal of the database in this folder; how many bytes of its tail went, trailing zeros included.
+/// Truncates the database's newest journal. Returns the number of bytes removed, including trailing zeros.
 pub fn truncate_torn_tail(database: &Path) -> io::Result<u64> {
     let Some(path) = newest(database)? else { return Ok(0) };
     let intact = intact_bytes(BufReader::new(File::open(&path)?))?;
@@ -51,7 +48,7 @@ fn newest(database: &Path) -> io::Result<Option<PathBuf>> {
     Ok(newest.map(|(_, path)| path))
 }
 
-/// From which sequence number on the newest journal lacks batches that the tables may have; `None` where it says nothing of that, since it is new.
+/// Returns the first sequence number that is missing from the newest journal, or `None` if the journal is new and has no batches.
 pub fn missing_from(database: &Path) -> io::Result<Option<u64>> {
     let Some(path) = newest(database)? else { return Ok(None) };
     let (mut reader, mut from) =
@@ -65,7 +62,7 @@ pub fn missing_from(database: &Path) -> io::Result<Option<u64>> {
     }
 }
 
-/// Where the first batch begins that is not intact.
+/// Returns the offset of the first batch that is not intact.
 pub fn intact_bytes(input: impl Read) -> io::Result<u64> {
     let mut reader = CountingReader { input, offset: 0 };
     let mut intact = 0;
@@ -75,7 +72,7 @@ pub fn intact_bytes(input: impl Read) -> io::Result<u64> {
     Ok(intact)
 }
 
-/// Reads one batch; `None` when there is none that is intact. `number` becomes its sequence number, as far as it was read.
+/// Reads one batch, or returns `None` if it is not intact. Sets `number` to its sequence number, if that could be read.
 fn read_batch(reader: &mut CountingReader<impl Read>, number: &mut Option<u64>) -> io::Result<Option<()>> {
     let Some([START]) = reader.take()? else { return Ok(None) };
     let Some(count) = reader.take::<4>()?.map(u32::from_le_bytes) else { return Ok(None) };
@@ -116,7 +113,7 @@ fn read_item(reader: &mut CountingReader<impl Read>, hasher: &mut Xxh3) -> io::R
     Ok(Some(()))
 }
 
-/// A reader that knows where it is.
+/// A reader that tracks its offset.
 struct CountingReader<R> {
     input: R,
     offset: u64,
@@ -128,7 +125,7 @@ impl<R: Read> CountingReader<R> {
         Ok(self.fill(&mut bytes)?.then_some(bytes))
     }
 
-    /// Whether the input went so far.
+    /// Fills `bytes`, or returns `false` at the end of the input.
     fn fill(&mut self, bytes: &mut [u8]) -> io::Result<bool> {
         match self.input.read_exact(bytes) {
             Ok(()) => {

@@ -1,7 +1,6 @@
-//! What is looked at in the files of a fjall database before fjall 3 opens it, since it does not look itself.
+//! Checks a fjall database's files before opening it, since fjall 3 does not verify these checksums itself.
 //!
-//! Each of its tables, and each list of them, has a checksum over what it says of itself. fjall believes a damaged list, so that tables are left out in
-//! silence, and asks for as much memory as a damaged length says, of which the process dies, at each start again.
+//! Each table and each table list has a checksum over its own metadata. fjall trusts a damaged list, and silently omits tables. It also allocates whatever a damaged length says, which kills the process at every start.
 //!
 //! ```text
 //! keyspaces/N/current    number of the list u64 | its XXH3 u128 | 0 u8
@@ -22,11 +21,10 @@ use xxhash_rust::xxh3::xxh3_128;
 
 const TRAILER_BYTES: u64 = 38;
 const TRAILER_MAGIC: &[u8] = b"SFA!\x01\0";
-/// Far more than the contents of any table take.
+/// Far larger than any valid table of contents.
 const CONTENTS_BYTES_MAX: u64 = 1 << 20;
 
-/// Compares the lists of tables, and what each table says it consists of, with their checksums; an error when something is damaged. Tables that no
-/// list names do not matter: a power cut leaves them half written, and fjall removes them. Blocks.
+/// Verifies the checksums of the table lists, and of each listed table's table of contents. Unlisted tables are ignored: a power cut leaves them half written, and fjall removes them. Blocks.
 pub fn check_tables(database: &Path) -> io::Result<()> {
     for keyspace in entries(&database.join("keyspaces"))? {
         let table_ids = check_list(&keyspace)?;
@@ -40,7 +38,7 @@ pub fn check_tables(database: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// What is in a folder, which need not be there.
+/// Lists a directory; empty if it does not exist.
 fn entries(dir: &Path) -> io::Result<Vec<PathBuf>> {
     match fs::read_dir(dir) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(Vec::new()),
@@ -48,10 +46,10 @@ fn entries(dir: &Path) -> io::Result<Vec<PathBuf>> {
     }
 }
 
-/// The numbers of the tables that a keyspace consists of.
+/// Verifies a keyspace's table list, and returns the table ids in it.
 fn check_list(keyspace: &Path) -> io::Result<BTreeSet<u64>> {
     let current = match fs::read(keyspace.join("current")) {
-        // It was being made.
+        // The keyspace was still being created.
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(BTreeSet::new()),
         current => current?,
     };
@@ -63,7 +61,7 @@ fn check_list(keyspace: &Path) -> io::Result<BTreeSet<u64>> {
     is_intact.then(|| parse_table_ids(&bytes)).flatten().ok_or_else(|| damaged(&list))
 }
 
-/// The numbers of the tables in a list.
+/// Returns the table ids in a list.
 fn parse_table_ids(list: &[u8]) -> Option<BTreeSet<u64>> {
     let trailer = list.get(list.len().checked_sub(TRAILER_BYTES as usize)?..)?;
     let begin = trailer.strip_prefix(TRAILER_MAGIC)?.get(16..)?.first_chunk()?;
@@ -104,7 +102,7 @@ fn check_contents(table: &Path) -> io::Result<()> {
     let Some(end) = file.metadata()?.len().checked_sub(TRAILER_BYTES) else { return Ok(()) };
     let mut trailer = [0; TRAILER_BYTES as usize];
     file.read_exact_at(&mut trailer, end)?;
-    // Without its mark it is a table that was being written, and that no list names, or fjall says what is wrong.
+    // Without the magic number, the table is either unfinished and unlisted, or fjall reports the error itself.
     let Some(fields) = trailer.strip_prefix(TRAILER_MAGIC) else { return Ok(()) };
     let Some((checksum, fields)) = fields.split_first_chunk() else { return Ok(()) };
     let Some((begin, _)) = fields.split_first_chunk() else { return Ok(()) };
@@ -161,7 +159,7 @@ mod tests {
         check_tables(dir.path()).expect("unlisted tables are ignored");
     }
 
-    /// Whether so far from the end stands what fjall looks at itself, or nobody needs: the marks and versions, and the contents' length.
+    /// Whether this offset from the end is in a trailer field that fjall checks itself or nothing uses: the magic number, versions and contents length.
     fn trailer_only(from_end: usize) -> bool {
         from_end <= 8 || (33..=38).contains(&from_end)
     }

@@ -1,7 +1,6 @@
-//! Frames: length (4 bytes, of what follows), request id (8), kind (1), metadata group (2), body; numbers little-endian.
+//! The frame format: length of the rest (4 bytes), request id (8), kind (1), metadata group (2), body. Numbers are little-endian.
 //!
-//! A body is postcard, or raw bytes where a stage only passes them on. Any bytes are taken without a panic, and no length
-//! above `MESSAGE_BYTES_MAX` is ever allocated for, or above `RESPONSE_BYTES_MAX` where a process reads what it asked for.
+//! The body is postcard, or raw bytes where it is only forwarded. The parser never panics, and never allocates for a length above `MESSAGE_BYTES_MAX`, or above `RESPONSE_BYTES_MAX` when reading responses.
 
 use bytes::{Buf, Bytes, BytesMut};
 use serde::{Serialize, de::DeserializeOwned};
@@ -13,32 +12,32 @@ use tokio::net::tcp::OwnedReadHalf;
 
 const LENGTH_BYTES: usize = 4;
 const HEADER_BYTES: usize = 11;
-/// Fields that one side of two versions knows take no more than this, bytes, when they are zero.
+/// Upper bound on the encoded size of zero-valued fields that only one of two versions knows.
 const EXTENSION_BYTES_MAX: usize = 256;
-/// The read buffer grows by this at least, bytes.
+/// Minimum growth of the read buffer.
 const READ_BYTES: usize = 32 << 10;
 
-/// What a frame asks or answers.
+/// The type of a request or response.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
 pub enum Kind {
     /// Peer: entries or a heartbeat of a group's leader.
     Append = 1,
-    /// Peer: a candidate asks for a vote.
+    /// Peer: a candidate's vote request.
     Vote = 2,
-    /// Peer: a snapshot begins.
+    /// Peer: starts a snapshot transfer.
     SnapshotBegin = 3,
-    /// Peer: the next bytes of it.
+    /// Peer: the next chunk of a snapshot.
     SnapshotChunk = 4,
-    /// Peer: it is complete.
+    /// Peer: ends a snapshot transfer.
     SnapshotEnd = 5,
-    /// Peer: begin a group of a new cluster.
+    /// Peer: initialises a group of a new cluster.
     Initialise = 6,
-    /// Peer: how much has come of a snapshot that broke off. From level 3 on.
+    /// Peer: asks how much of an interrupted snapshot has arrived. From level 3 on.
     SnapshotResume = 7,
-    /// Peer: a leader's process lives, for all groups that it leads. From level 3 on.
+    /// Peer: one heartbeat for all groups that the sender leads. From level 3 on.
     GroupHeartbeats = 8,
-    /// Peer: a leader asks whether it is followed in a group. From level 3 on.
+    /// Peer: a leader confirms that it is still followed in a group. From level 3 on.
     ConfirmLeader = 9,
     /// An envelope for an index group.
     Commit = 16,
@@ -48,33 +47,33 @@ pub enum Kind {
     Cluster = 18,
     /// A read of group 0.
     ClusterQuery = 19,
-    /// A node lives.
+    /// A node's heartbeat.
     Heartbeat = 20,
-    /// Tell when the map or the config changes.
+    /// A long poll for changes to the map or config.
     Watch = 21,
-    /// How this replica fares.
+    /// Requests this replica's status.
     Status = 22,
-    /// Who this replica is and what it knows.
+    /// Requests this replica's identity and what it knows of the cluster.
     Greet = 23,
-    /// A change of the replicas.
+    /// Lists or changes a group's members.
     Members = 24,
-    /// What this replica's tables of a group hold, in short.
+    /// Requests the digest of a group's tables on this replica.
     Digest = 25,
-    /// Freeze a group for a backup, or the next bytes of one that is frozen.
+    /// Freezes a group for a backup, or reads the next chunk of a frozen one.
     Export = 26,
-    /// Who has a token and no key asks for what it needs to join.
+    /// A join request from a machine that has a token but no key.
     Join = 27,
-    /// Who the members of a group are, by the word of a majority. From level 3 on.
+    /// Requests a group's members, as confirmed by a majority. From level 3 on.
     Confirm = 28,
-    /// The answer; its body depends on the question.
+    /// A successful response, whose body depends on the request.
     Done = 64,
-    /// Nothing happened: this replica does not lead the group.
+    /// This replica does not lead the group; the request had no effect.
     NotLeader = 65,
-    /// It may have happened, or may still.
+    /// The request may have been applied, or may still be.
     OutcomeUnknown = 66,
-    /// Nothing happened, and asking again does not help; a text says why.
+    /// The request had no effect, and a retry will not help. The body gives the reason.
     Rejected = 67,
-    /// Nothing happened: too much is waiting.
+    /// The replica is overloaded; the request had no effect.
     Busy = 68,
 }
 
@@ -113,7 +112,6 @@ impl Kind {
     }
 }
 
-/// One message.
 #[derive(Debug)]
 pub struct Frame {
     pub id: u64,
@@ -134,12 +132,12 @@ impl Frame {
         Self::write_with(out, id, kind, group, postcard_encoder(value))
     }
 
-    /// The same of an answer that grows with the cluster, to a reader that takes it ([`FrameReader::for_responses`]).
+    /// Like `write`, for a response that grows with the cluster. The reader must accept it ([`FrameReader::for_responses`]).
     pub fn write_large<T: Serialize>(out: &mut Vec<u8>, id: u64, group: u16, value: &T) -> io::Result<()> {
         Self::write_up_to(RESPONSE_BYTES_MAX, out, (id, Kind::Done, group), postcard_encoder(value))
     }
 
-    /// Appends a frame whose body `fill` appends; on error `out` is as it was.
+    /// Appends a frame whose body is written by `fill`. On error, `out` is unchanged.
     pub fn write_with(
         out: &mut Vec<u8>,
         id: u64,
@@ -179,7 +177,7 @@ impl Frame {
         }
     }
 
-    /// The body as a value; `None` when it is not one.
+    /// Decodes the body. Returns `None` if it is invalid or has trailing bytes.
     pub fn decode<T: DeserializeOwned>(&self) -> Option<T> {
         match postcard::take_from_bytes(&self.body) {
             Ok((value, [])) => Some(value),
@@ -187,8 +185,7 @@ impl Frame {
         }
     }
 
-    /// The same, of a value to whose end another version has added fields, or has yet to: those that were not sent are zero, empty or
-    /// absent, and those that are not known here are left out.
+    /// Like `decode`, for a type that has more or fewer trailing fields in the sender's version. Missing fields decode as zero, empty or `None`, and unknown ones are ignored.
     pub fn decode_extensible<T: DeserializeOwned>(&self) -> Option<T> {
         let whole = postcard::take_from_bytes(&self.body).ok().map(|(value, _)| value);
         whole.or_else(|| {
@@ -207,13 +204,13 @@ fn too_long() -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, "message exceeds the maximum frame size")
 }
 
-/// Takes frames off a connection.
+/// Reads frames from a connection.
 pub struct FrameReader {
     read_half: OwnedReadHalf,
-    /// Of an encrypted one.
+    /// Set if the connection is encrypted.
     opener: Option<Opener>,
     buffer: BytesMut,
-    /// The longest frame that it takes, bytes.
+    /// Maximum accepted frame size.
     max_bytes: usize,
 }
 
@@ -222,12 +219,12 @@ impl FrameReader {
         Self { read_half, opener, buffer: BytesMut::with_capacity(READ_BYTES), max_bytes: MESSAGE_BYTES_MAX }
     }
 
-    /// At the end that asks: what comes are answers, and some grow with the cluster.
+    /// Raises the size limit for the client side, since some responses grow with the cluster.
     pub fn for_responses(self) -> Self {
         Self { max_bytes: RESPONSE_BYTES_MAX, ..self }
     }
 
-    /// The next frame; `None` at the orderly end. Safe to drop while it waits.
+    /// Returns the next frame, or `None` at a clean end of stream. Cancel-safe.
     pub async fn next(&mut self) -> io::Result<Option<Frame>> {
         loop {
             if let Some(frame) = take_frame(&mut self.buffer, self.max_bytes)? {
@@ -243,7 +240,7 @@ impl FrameReader {
         }
     }
 
-    /// Takes what has come behind what is there; how much that is, at least a byte until the end.
+    /// Appends received data to the buffer, and returns its size; 0 only at the end of the stream.
     async fn receive(&mut self) -> io::Result<usize> {
         let Self { read_half, opener, buffer, .. } = self;
         let Some(opener) = opener else {
@@ -264,7 +261,7 @@ impl FrameReader {
     }
 }
 
-/// The next frame of at most so many bytes, once all of it is there.
+/// Takes the next frame from `buffer` if it is complete. Fails if it exceeds `max_bytes`.
 pub fn take_frame(buffer: &mut BytesMut, max_bytes: usize) -> io::Result<Option<Frame>> {
     let Some((length, _)) = buffer.split_first_chunk::<LENGTH_BYTES>() else { return Ok(None) };
     let bytes = u32::from_le_bytes(*length) as usize;

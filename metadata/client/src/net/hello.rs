@@ -1,32 +1,31 @@
-//! What both ends of a connection say while they prove the cluster key to each other.
+//! The hello message that both ends exchange during the cluster key handshake.
 
 use serde::{Deserialize, Serialize};
 use tenfour_rdma::EncryptionOffer;
 use tenfour_types::{ClusterId, Level};
 
-/// The version of frames and messages; both ends must speak the same.
+/// Version of the wire protocol. It must match at both ends.
 pub(crate) const PROTOCOL: u16 = 1;
 
-/// Who is at this end. Authenticated by the handshake.
+/// Identifies one end of a connection. Authenticated by the handshake.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Hello {
     pub protocol: u16,
     pub cluster: ClusterId,
     pub role: Role,
-    /// The newest level that it speaks. Sent behind the rest, where those who know nothing of levels do not look.
+    /// The newest level that the sender supports. Appended after the other fields, where older versions ignore it.
     #[serde(skip)]
     pub max_level: Level,
-    /// Whether it can and wants to encrypt what follows on this connection. Sent behind the level, in the same way.
+    /// The sender's encryption offer for this connection. Appended after the level, for the same reason.
     #[serde(skip)]
     pub encryption: EncryptionOffer,
 }
 
-/// A client or a replica.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Role {
-    /// A gateway, a node, an operator.
+    /// A gateway, node or operator command.
     Client,
-    /// A replica, and which life of its store: a store that was lost and recreated has another incarnation.
+    /// A replica and the incarnation of its store, which changes when a lost store is recreated.
     Replica { id: u64, incarnation: u128 },
 }
 
@@ -60,21 +59,20 @@ impl Hello {
         Self { protocol: PROTOCOL, cluster, role, max_level, encryption }
     }
 
-    /// The same on a connection where this is offered.
     pub fn with_encryption(&self, encryption: EncryptionOffer) -> Self {
         Self { encryption, ..self.clone() }
     }
 
     pub fn to_bytes(&self) -> Vec<u8> {
         let mut bytes = postcard::to_stdvec(&(self, self.max_level)).unwrap_or_default();
-        // As those say it who know nothing else.
+        // Omit a plaintext offer, as versions without encryption do.
         if self.encryption != EncryptionOffer::PlainText {
             bytes.push(self.encryption.code());
         }
         bytes
     }
 
-    /// The peer's hello, when it is of our cluster and speaks our protocol; else why not.
+    /// Decodes the peer's hello, and checks that its cluster and protocol match ours.
     pub fn check(&self, theirs: &[u8]) -> Result<Self, HelloError> {
         let (mut theirs, rest): (Self, _) =
             postcard::take_from_bytes(theirs).map_err(|_| HelloError::Malformed)?;
@@ -95,7 +93,7 @@ impl Hello {
 mod tests {
     use super::*;
 
-    /// As release d270f17 reads it.
+    /// Decodes a hello as release d270f17 does.
     fn as_released(hello: &[u8]) -> Option<(Hello, Level)> {
         let (theirs, rest) = postcard::take_from_bytes(hello).ok()?;
         Some((theirs, postcard::from_bytes(rest).unwrap_or_default()))

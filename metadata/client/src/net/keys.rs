@@ -1,11 +1,11 @@
-//! Whether a connection is encrypted, once both ends have proved the cluster key: the same decision at both, from what their hellos offer.
+//! Negotiates a connection's encryption after the handshake. Both ends reach the same decision from the offers in their hellos.
 
 use crate::net::{FrameReader, Hello, Outbox};
 use tenfour_rdma::handshake::Session;
 use tenfour_rdma::{HandshakeError, Opener, PlainTextRejected, Sealer};
 use tokio::net::TcpStream;
 
-/// What an encrypted connection is encrypted with; nothing of one in plain text.
+/// A connection's session keys; `None` for plaintext.
 pub struct Keys(Option<(Sealer, Opener)>);
 
 /// Why the encryption of a connection cannot be set up.
@@ -27,7 +27,7 @@ impl KeysError {
 }
 
 impl Keys {
-    /// As both ends said, or why this one does not speak with such a peer.
+    /// Derives keys if the offers call for encryption. Fails if the offers are incompatible.
     pub async fn negotiate(
         session: Session,
         stream: &mut TcpStream,
@@ -40,12 +40,12 @@ impl Keys {
         }
     }
 
-    /// Of a connection that is encrypted whatever the process does otherwise.
+    /// Derives keys regardless of the process's encryption setting.
     pub async fn always_encrypted(session: Session, stream: &mut TcpStream) -> Result<Self, KeysError> {
         Ok(Self(Some(session.encrypt(stream).await?)))
     }
 
-    /// Both directions of the connection.
+    /// Splits the stream into its sending and receiving sides.
     pub fn split(self, stream: TcpStream) -> (Outbox, FrameReader) {
         let ((read, write), (sealer, opener)) = (stream.into_split(), self.0.unzip());
         (Outbox::new(write, sealer), FrameReader::new(read, opener))
@@ -64,7 +64,7 @@ mod tests {
 
     type End = Result<(Outbox, FrameReader), KeysError>;
 
-    /// Two ends of a connection that was made as links and listeners make it, and whether it is encrypted.
+    /// Connects two ends as links and listeners do. Also returns whether the connection is encrypted.
     async fn connected(initiator: WireEncryption, acceptor: WireEncryption) -> (End, End, bool) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let near = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
@@ -103,7 +103,7 @@ mod tests {
             for outbox in &outboxes {
                 let writer = Arc::clone(outbox);
                 tokio::spawn(async move { writer.run().await });
-                // Far more than a socket takes, so that records are cut off and go on.
+                // Overflow the socket buffer, so that records are written in parts.
                 for id in 0..20u64 {
                     let body = vec![id as u8; 1 + id as usize * 50_000];
                     assert!(outbox.enqueue(|out| Frame::write(out, id, Kind::Done, 3, &body)));

@@ -1,8 +1,6 @@
-//! The asking side: one pipelined connection to one replica, made when it is needed and again after it broke.
+//! The client side of a pipelined connection to one replica, opened on demand and reopened after it breaks.
 //!
-//! Many requests are under way at once; answers come in any order and are matched by id. An answer that never comes is the
-//! caller's business (its deadline); a connection on which several requests were given up while nothing was heard is given up
-//! itself, so that a peer that vanished without a word does not hold what comes after.
+//! Many requests can be in flight. Responses arrive in any order and are matched by id, and callers enforce their own deadlines. A connection is closed if several requests are abandoned while nothing is received, so that a peer that vanished silently does not block later requests.
 
 use crate::net::{Frame, FrameReader, Hello, Keys, Kind, Outbox, Role};
 use parking_lot::Mutex;
@@ -18,41 +16,41 @@ use tokio::net::TcpStream;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
-/// Connecting and proving the key take at most this long.
+/// Timeout for connecting and the handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(1000);
-/// After a connection attempt failed, the next one waits at least this long.
+/// Minimum delay after a failed connection attempt.
 const RECONNECT_DELAY: Duration = Duration::from_millis(100);
-/// Who is not who it should be stays so until an operator has mended it: each further attempt waits twice as long, up to this.
+/// Upper bound of the exponential backoff after reaching the wrong peer, which only an operator can fix.
 const WRONG_PEER_BACKOFF_MAX: Duration = Duration::from_secs(5);
-/// So many requests in a row given up without an answer, and nothing heard for [`SILENCE_TIMEOUT`]: the connection is given up.
+/// The connection is closed after this many consecutive abandoned requests, if nothing was received for [`SILENCE_TIMEOUT`].
 const UNANSWERED_MAX: u64 = 4;
 /// See [`UNANSWERED_MAX`].
 const SILENCE_TIMEOUT: Duration = Duration::from_millis(800);
-/// Most requests under way on one connection; more are refused as busy.
+/// Maximum number of requests in flight per connection. Further ones fail with `NotSent`.
 const PENDING_MAX: usize = 16 << 10;
 
-/// Why a request got no answer.
+/// Why a request got no response.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum LinkError {
     /// Not sent: no connection.
     #[error("failed to connect to {0}: {1}")]
     Unreachable(HostPort, String),
-    /// Not sent: the other side is not who it should be.
+    /// Not sent: the peer is not the expected one.
     #[error("{0} rejected the connection or is not the expected peer: {1}")]
     WrongPeer(HostPort, String),
-    /// Not sent: too large or too many.
+    /// Not sent: the request is too large, or too many are in flight.
     #[error("the request is too large, or too many requests are in flight")]
     NotSent,
-    /// Sent, perhaps: the connection broke before the answer.
+    /// Possibly sent: the connection broke before the response arrived.
     #[error("connection lost")]
     ConnectionLost,
 }
 
-/// Of the whole process: connections come and go, and each would say it again.
+/// Process-wide, since each new connection would otherwise repeat the message.
 static LOG_LIMITER: LazyLock<Mutex<LogLimiter>> = LazyLock::new(Mutex::default);
 
 impl LinkError {
-    /// Puts it into the log, where it was not told within the last minute.
+    /// Logs the error at most once a minute.
     pub fn log(&self, now: Instant) {
         if let Some(suppressed) = LOG_LIMITER.lock().admit(&self.to_string(), now) {
             tracing::warn!(error = %self, left_out = suppressed, "failed to communicate with a replica of the metadata service");
@@ -60,7 +58,7 @@ impl LinkError {
     }
 }
 
-/// Whom this process is on every connection.
+/// The identity that this process presents on every connection.
 #[derive(Clone)]
 pub struct Identity {
     pub key: ClusterKey,
@@ -69,22 +67,21 @@ pub struct Identity {
 }
 
 impl Identity {
-    /// That encrypts as the process does.
+    /// Uses the process's wire encryption setting.
     pub fn new(key: ClusterKey, hello: Hello) -> Self {
         Self { key, hello, encryption: WireEncryption::of_process() }
     }
 }
 
-/// Whom to find at the other end.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ExpectedPeer {
     /// Any replica of the cluster.
     AnyReplica,
-    /// This replica, in this life of its store.
+    /// This replica, with this incarnation of its store.
     Replica { id: u64, incarnation: u128 },
 }
 
-/// A connection to an address, made on demand.
+/// An on-demand connection to one address.
 pub struct Link {
     address: HostPort,
     identity: Identity,
@@ -94,16 +91,16 @@ pub struct Link {
     connecting: tokio::sync::Mutex<ConnectFailures>,
 }
 
-/// What is remembered of failed attempts until one succeeds.
+/// Failed connection attempts since the last success.
 #[derive(Default)]
 struct ConnectFailures {
     last: Option<(Instant, LinkError)>,
-    /// How often in a row somebody else answered.
+    /// Number of consecutive attempts that reached the wrong peer.
     wrong_peers: u32,
 }
 
 impl ConnectFailures {
-    /// The last failure, while it is too early for another attempt.
+    /// Returns the last error if its backoff has not elapsed.
     fn recent(&self, now: Instant) -> Option<LinkError> {
         let (when, error) = self.last.as_ref()?;
         (now.saturating_duration_since(*when) < self.backoff()).then(|| error.clone())
@@ -114,7 +111,7 @@ impl ConnectFailures {
         doubled.min(WRONG_PEER_BACKOFF_MAX).scaled()
     }
 
-    /// Says so from the second wrong peer on: the first is told to whoever asked, who may ask no more.
+    /// Records a failure. A wrong peer is logged from the second time on: the first error goes to the caller, which may not retry.
     fn add(&mut self, error: LinkError, now: Instant) {
         self.wrong_peers = if matches!(error, LinkError::WrongPeer(..)) { self.wrong_peers + 1 } else { 0 };
         if self.wrong_peers > 1 {
@@ -144,7 +141,7 @@ impl Link {
         self.current.lock().as_ref().filter(|connection| connection.is_open()).cloned()
     }
 
-    /// The live connection, made now if there is none. One caller connects while others wait; a failure is remembered for a moment.
+    /// Returns the live connection, connecting if needed. One caller connects while the others wait, and a failure is cached for the backoff period.
     pub async fn connection(&self) -> Result<Arc<Connection>, LinkError> {
         if let Some(connection) = self.connected() {
             return Ok(connection);
@@ -169,7 +166,7 @@ impl Link {
         }
     }
 
-    /// A connection for the caller alone, who has to keep it: what others give up on theirs does not end it.
+    /// Opens an unshared connection that the caller must keep alive. Other callers' abandoned requests cannot close it.
     pub async fn dedicated_connection(&self) -> Result<Arc<Connection>, LinkError> {
         tokio::time::timeout(CONNECT_TIMEOUT.scaled(), self.connect())
             .await
@@ -223,11 +220,10 @@ impl Drop for Link {
 
 type ResponseSender = oneshot::Sender<Frame>;
 
-/// One live connection.
 pub struct Connection {
     pub replica: u64,
     pub incarnation: u128,
-    /// The newest level that the replica speaks.
+    /// The newest level that the replica supports.
     pub max_level: Level,
     outbox: Arc<Outbox>,
     shared: Arc<Shared>,
@@ -235,13 +231,13 @@ pub struct Connection {
 }
 
 struct Shared {
-    /// `None` once the connection is over.
+    /// `None` once the connection is closed.
     pending: Mutex<Option<HashMap<u64, ResponseSender>>>,
     next_id: AtomicU64,
     started: Instant,
-    /// When something was last heard, milliseconds since `started`.
+    /// Time of the last received frame, in milliseconds since `started`.
     last_received_ms: AtomicU64,
-    /// Requests given up since.
+    /// Number of requests abandoned since the last received frame.
     unanswered: AtomicU64,
 }
 
@@ -291,7 +287,7 @@ impl Connection {
         self.shared.pending.lock().is_some()
     }
 
-    /// Ends the connection; everything that waits for an answer learns that it broke.
+    /// Closes the connection and fails all pending requests.
     pub fn close(&self) {
         self.shared.shut_down();
         self.outbox.close();
@@ -300,7 +296,7 @@ impl Connection {
         }
     }
 
-    /// Sends a request. The future resolves to its answer; dropping it forgets the request.
+    /// Sends a request. Dropping the returned handle abandons it.
     pub fn request(
         &self,
         kind: Kind,
@@ -320,14 +316,14 @@ impl Connection {
         };
         let request = PendingRequest { id, receiver, shared: Arc::clone(&self.shared) };
         if !self.outbox.enqueue(|out| Frame::write_with(out, id, kind, group, encode)) {
-            // The outbox may have been closed a moment before the connection counts as over.
+            // The outbox may close just before the connection is marked closed.
             return Err(if self.outbox.is_closed() { LinkError::ConnectionLost } else { LinkError::NotSent });
         }
         self.outbox.schedule_flush();
         Ok(request)
     }
 
-    /// [`Connection::request`] and its answer, within a bound.
+    /// Calls [`Connection::request`] and waits up to `timeout` for the response.
     pub async fn request_with_timeout(
         &self,
         timeout: Duration,
@@ -346,7 +342,7 @@ impl Drop for Connection {
     }
 }
 
-/// A request under way.
+/// A request in flight.
 pub struct PendingRequest {
     id: u64,
     receiver: oneshot::Receiver<Frame>,
@@ -354,7 +350,6 @@ pub struct PendingRequest {
 }
 
 impl PendingRequest {
-    /// Waits for the answer.
     pub async fn response(mut self) -> Result<Frame, LinkError> {
         (&mut self.receiver).await.map_err(|_| LinkError::ConnectionLost)
     }
@@ -424,7 +419,7 @@ mod tests {
             assert!(matches!(link.connection().await, Err(LinkError::WrongPeer(..))));
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
-        // At 0, 100, 300, 700 and 1,500 ms, or later.
+        // Attempts are made no earlier than at 0, 100, 300, 700 and 1,500 ms.
         assert!((1..=5).contains(&attempts.load(Ordering::Relaxed)), "{attempts:?}");
     }
 

@@ -1,9 +1,6 @@
-//! The metadata service's own TCP: framed, multiplexed, authenticated by the cluster key before the first request.
+//! The metadata service's TCP transport: framed, multiplexed, and authenticated by the cluster key before the first request.
 //!
-//! It knows no Raft and no state: frames with a kind, a group and a body. One listener serves clients and peers; a process
-//! keeps one connection to each replica, shared by all groups. Every connection proves the cluster key both ways and names
-//! its cluster, and a replica names its incarnation, so that neither another cluster nor a replica that lost its store is
-//! ever taken for ours. What follows is encrypted where both ends agree to.
+//! It is independent of Raft and of the state machines: a frame has a kind, a group and a body. One listener serves clients and peers, and a process keeps one connection to each replica, shared by all groups. Both ends prove the cluster key and name their cluster, and a replica also names its incarnation, so that neither another cluster nor a replica that lost its store is mistaken for a member. Traffic is encrypted if both ends agree.
 
 pub mod frame;
 mod hello;
@@ -26,5 +23,5 @@ pub use token::{JoinToken, TokenError};
 
 use std::time::Duration;
 
-/// One replica is waited for this long before another is asked.
+/// How long to wait for one replica before trying another.
 pub const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);

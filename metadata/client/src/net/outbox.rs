@@ -1,9 +1,6 @@
-//! The sending side of a connection: many producers, few system calls.
+//! The sending side of a connection, which batches frames from many producers into few system calls.
 //!
-//! Frames are encoded straight into one buffer under a short lock. A producer either leaves the writing to the connection's
-//! own task, which first lets everyone who is about to produce do so, or, having a batch complete, writes without waiting.
-//! On an encrypted connection the writer seals what it takes, outside the lock.
-//! Invariant: bytes leave in the order in which they were put in, and by one writer at a time.
+//! Frames are encoded directly into one buffer under a short lock. A producer either leaves the write to the connection's task, which first yields to other producers, or flushes a complete batch itself without blocking. On an encrypted connection the writer seals the data outside the lock. Invariant: bytes are sent in the order in which they were queued, by one writer at a time.
 
 use parking_lot::Mutex;
 use std::io;
@@ -11,26 +8,26 @@ use tenfour_rdma::Sealer;
 use tokio::net::tcp::OwnedWriteHalf;
 use tokio::sync::Notify;
 
-/// A connection whose peer leaves so much unread is not read from until it has caught up, bytes.
+/// Backpressure threshold in bytes: while more than this is unsent, the connection is not read from.
 const QUEUED_BYTES_HIGH: usize = 8 << 20;
 
 pub struct Outbox {
     write_half: OwnedWriteHalf,
-    /// Of an encrypted connection; used by whoever writes.
+    /// Set on encrypted connections, and used by the current writer.
     sealer: Option<Mutex<Sealer>>,
     state: Mutex<State>,
-    /// There is something to write, or the connection ended.
+    /// Notified when there is data to write, or the connection is closed.
     work: Notify,
-    /// Something was written.
+    /// Notified after each write.
     drained: Notify,
 }
 
 #[derive(Default)]
 struct State {
     queued: Vec<u8>,
-    /// What was sealed and is not sent. It leaves before what is queued.
+    /// Encrypted bytes that are not sent yet. They go out before `queued`.
     sealed: Vec<u8>,
-    /// Somebody is writing, outside the lock.
+    /// Whether a write is in progress outside the lock.
     writing: bool,
     closed: bool,
 }
@@ -41,7 +38,7 @@ impl Outbox {
         Self { write_half, sealer, state, work: Notify::new(), drained: Notify::new() }
     }
 
-    /// Appends what `encode` writes; false when the connection is over or it could not be encoded. Nothing is sent yet.
+    /// Queues what `encode` writes, without sending it. Returns `false` if the connection is closed or encoding fails.
     pub fn enqueue(&self, encode: impl FnOnce(&mut Vec<u8>) -> io::Result<()>) -> bool {
         let mut state = self.state.lock();
         !state.closed && encode(&mut state.queued).is_ok()
@@ -51,12 +48,12 @@ impl Outbox {
         self.state.lock().closed
     }
 
-    /// Has the connection's task send what was put, together with what others put meanwhile.
+    /// Wakes the connection's task to send everything that is queued by then.
     pub fn schedule_flush(&self) {
         self.work.notify_one();
     }
 
-    /// Sends what was put at once, as far as the socket takes it; the connection's task sends the rest. Never blocks.
+    /// Sends as much as the socket accepts without blocking. The connection's task sends the rest.
     pub fn try_flush(&self) {
         let Some(bytes) = self.begin_write() else { return };
         let mut sent = 0;
@@ -75,7 +72,7 @@ impl Outbox {
         }
     }
 
-    /// Waits until little enough is unsent, or the connection is over.
+    /// Waits until the unsent bytes are at most `QUEUED_BYTES_HIGH`, or the connection is closed.
     pub async fn ready(&self) {
         loop {
             let drained = self.drained.notified();
@@ -89,7 +86,7 @@ impl Outbox {
         }
     }
 
-    /// Ends the connection for producers and writer; what is queued is dropped.
+    /// Closes the outbox and discards queued data.
     pub fn close(&self) {
         let mut state = self.state.lock();
         state.closed = true;
@@ -99,11 +96,11 @@ impl Outbox {
         self.drained.notify_waiters();
     }
 
-    /// The connection's writing task: runs until it is closed or the socket fails.
+    /// The connection's writer task. Runs until the outbox is closed or the socket fails.
     pub async fn run(&self) {
         loop {
             self.work.notified().await;
-            // Others that are about to put something do so first.
+            // Yield so that other producers can add to this batch.
             tokio::task::yield_now().await;
             while let Some(bytes) = self.begin_write() {
                 match self.write_some(&bytes).await {
@@ -146,7 +143,7 @@ impl Outbox {
         Some(sealed)
     }
 
-    /// Gives back what was not sent, before what was put meanwhile.
+    /// Requeues unsent bytes ahead of those queued during the write.
     fn finish_write(&self, mut bytes: Vec<u8>, sent: usize) {
         let mut state = self.state.lock();
         state.writing = false;

@@ -1,57 +1,54 @@
-//! What replicas are asked beside commands and queries: who the members of a group are, and snapshots for a backup.
+//! Requests to replicas other than commands and queries: group membership, and exports for backups.
 
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use tenfour_types::{HostPort, Level};
 
-/// From this level on replicas say how much they have of a snapshot that broke off.
+/// From this level on, replicas report how much of an interrupted snapshot they have.
 pub const RESUMABLE_SNAPSHOTS: Level = Level(3);
-/// From this level on replicas send each other the heartbeats of all groups together.
+/// From this level on, replicas combine the heartbeats of all groups in one message.
 pub const GROUP_HEARTBEATS: Level = Level(3);
 
-/// Sent in place of the empty request for a status, by who wants to know how long the replica takes. Earlier versions answer with a status.
+/// Sent instead of the empty status request to get the replica's latency metrics. Older versions respond with a status.
 pub const METRICS_REQUEST: u8 = 2;
 
-/// A change of a group's replicas.
+/// A change to, or a query of, a group's membership.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum MembersRequest {
     /// Adds a learner and waits until it has caught up.
     AddLearner { id: u64, address: SocketAddr },
-    /// Makes exactly these the voters; all others leave the group.
+    /// Makes exactly these replicas the voters. All others leave the group.
     SetVoters(BTreeSet<u64>),
-    /// A replica whose store was lost, now under this id, takes the place of the member at whose address it answers.
+    /// Replaces the member at a replica's address with that replica, which lost its store and now has this id.
     Rejoin { id: u64 },
-    /// Changes nothing: the members and their addresses, as any replica knows them.
+    /// Lists the members and their addresses, as known to any replica.
     List,
-    /// Lets a learner vote and takes another member out, in one change. All others stay what they are.
+    /// Promotes a learner and removes another member in one change. Other members are unaffected.
     ChangeVoters { added: Option<u64>, removed: Option<u64> },
-    /// As `AddLearner`, at an address that may be a host's name. Replicas below level 3 do not know it.
+    /// Like `AddLearner`, but the address may be a host name. Requires level 3.
     AddLearnerAt { id: u64, address: HostPort },
-    /// As `List`, with the log entry that made them members: of two lists the later one counts. Replicas below level 3 do not know it.
+    /// Like `List`, with the membership's log entry, so that the newer of two lists can be chosen. Requires level 3.
     ListVersioned,
-    /// As `ChangeVoters`, if the members are still those that the log entry of this index made: sent late, or twice, it changes nothing. Replicas below
-    /// level 3 do not know it.
+    /// Like `ChangeVoters`, but only if the membership is still that of log index `since`, so that a delayed or duplicate request has no effect. Requires level 3.
     ChangeVotersIfUnchanged { since: u64, added: Option<u64>, removed: u64 },
 }
 
-/// The answer to [`MembersRequest::ListVersioned`].
+/// The response to [`MembersRequest::ListVersioned`].
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct VersionedMembers {
-    /// Term and index of the log entry.
+    /// Term and index of the membership's log entry.
     pub since: (u64, u64),
     /// Ids and addresses.
     pub members: Vec<(u64, String)>,
 }
 
-/// The answer to `Kind::Confirm`; there is none while they change.
+/// The response to `Kind::Confirm`. Not available during a membership change.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Members {
-    /// The index of the log entry that made them members.
+    /// Index of the membership's log entry.
     pub since: u64,
-    /// Who votes.
     pub voters: BTreeSet<u64>,
-    /// Who only learns.
     pub learners: BTreeSet<u64>,
 }
 
@@ -61,43 +58,43 @@ impl Members {
     }
 }
 
-/// What a backup asks of a group.
+/// A request to export a group's state for a backup.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum ExportRequest {
-    /// Freeze the group.
+    /// Freezes a view of the group and starts an export.
     Begin,
-    /// The next bytes of this export; none at its end.
+    /// Returns the next chunk of this export, which is empty at the end.
     Next(u64),
-    /// Nobody wants the rest of this export.
+    /// Cancels the rest of this export.
     End(u64),
-    /// As `Begin`, of any replica of an index group. Replicas below level 3 do not know it.
+    /// Like `Begin`, on any replica of an index group. Requires level 3.
     BeginAt(ExportOptions),
-    /// Nobody will ask what changed up to this log index. Replicas below level 3 do not know it.
+    /// Discards the change log up to this log index. Requires level 3.
     TrimChangeLog(u64),
 }
 
-/// What is to be frozen of an index group.
+/// Options for exporting an index group.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ExportOptions {
-    /// Not before this log index was applied.
+    /// The export must include at least this log index.
     pub min_applied: u64,
-    /// Only what has changed after this log index. Where that is not known, the answer is [`ExportStarted::CHANGES_UNKNOWN`].
+    /// Export only the changes after this log index. If they are not known, the response is [`ExportStarted::CHANGES_UNKNOWN`].
     pub since: Option<u64>,
-    /// Also by the replica that leads the group.
+    /// Whether the group's leader may serve the export.
     pub allow_leader: bool,
 }
 
-/// A frozen group.
+/// The response to starting an export.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ExportStarted {
     pub export: u64,
-    /// The log index of the state.
+    /// The last log index applied to the exported state.
     pub applied: u64,
-    /// The last fence: committed by an index group, or made by group 0.
+    /// The last fence that an index group committed, or that group 0 issued.
     pub fence: u64,
 }
 
 impl ExportStarted {
-    /// Nothing is frozen: this replica does not know all that has changed.
+    /// No export was started, because this replica does not know all of the requested changes.
     pub const CHANGES_UNKNOWN: Self = Self { export: 0, applied: 0, fence: 0 };
 }

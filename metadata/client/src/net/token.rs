@@ -1,26 +1,25 @@
-//! Tokens: what a machine proves that is to join the cluster, and does not have its key yet.
+//! Join tokens, which authenticate a machine that does not have the cluster key yet.
 //!
-//! A token follows from the cluster key and its id, so that every replica knows it and none has to store it. The machine says the id in its hello,
-//! and both ends prove the token as members prove the cluster key. Whether it still counts is for the replica to look up.
+//! A token is derived from the cluster key and its id, so every replica can compute it and none has to store it. The machine sends the id in its hello, and both ends prove the token as members prove the cluster key. The replica then checks that the token is still valid.
 
 use std::fmt;
 use std::str::FromStr;
 use tenfour_rdma::ClusterKey;
 use thiserror::Error;
 
-/// What the hello of a machine begins with that has a token. Those of members begin with the version of the protocol, a small number.
+/// Prefix of a joining machine's hello. A member's hello starts with the protocol version, which is a small number.
 const JOIN_HELLO_PREFIX: &[u8; 8] = b"join v1\n";
 const CONTEXT: &str = "tenfour token to join v1";
 const KEY_CONTEXT: &str = "tenfour key of a token to join v1";
 const ID_DIGITS: usize = 16;
 const DIGITS: usize = ID_DIGITS + 32;
 
-/// Text that is no token.
+/// A malformed token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 #[error("invalid token: expected 48 hexadecimal digits, as printed by `tenfour admin token create`")]
 pub struct TokenError;
 
-/// A token. Its secret is hidden from `Debug`.
+/// A join token. Its secret is hidden from `Debug`.
 #[derive(Clone, PartialEq, Eq)]
 pub struct JoinToken {
     id: u64,
@@ -28,7 +27,7 @@ pub struct JoinToken {
 }
 
 impl JoinToken {
-    /// The cluster's token of this id.
+    /// Derives the token with this id from the cluster key.
     pub fn new(key: &ClusterKey, id: u64) -> Self {
         let mut hasher = blake3::Hasher::new_derive_key(CONTEXT);
         let digest = *hasher.update(key.expose()).update(&id.to_le_bytes()).finalize().as_bytes();
@@ -36,27 +35,27 @@ impl JoinToken {
         Self { id, secret }
     }
 
-    /// By which it is listed and revoked. No secret.
+    /// Returns the id used to list and revoke the token. It is not secret.
     pub fn id(&self) -> u64 {
         self.id
     }
 
-    /// The text to hand to whoever sets the machine up.
+    /// Returns the token's text form, including the secret.
     pub fn reveal(&self) -> String {
         format!("{:016x}{:032x}", self.id, self.secret)
     }
 
-    /// What both ends prove.
+    /// Returns the key that both ends prove in the handshake.
     pub fn key(&self) -> ClusterKey {
         ClusterKey::from_bytes(blake3::derive_key(KEY_CONTEXT, &self.secret.to_le_bytes()))
     }
 
-    /// What who has it says of itself.
+    /// Returns the hello that the token's holder sends.
     pub fn hello(&self) -> Vec<u8> {
         [&JOIN_HELLO_PREFIX[..], &self.id.to_le_bytes()].concat()
     }
 
-    /// The id of the token that somebody says it has; none of a member.
+    /// Returns the token id in a joining machine's hello, or `None` for a member's hello.
     pub fn id_from_hello(hello: &[u8]) -> Option<u64> {
         let id = hello.strip_prefix(JOIN_HELLO_PREFIX)?;
         id.try_into().ok().map(u64::from_le_bytes)

@@ -17,12 +17,12 @@ use tenfour_metadata_client::net::{Connection, Frame, Kind, LinkError};
 use tenfour_types::Scaled;
 use tokio::task::JoinSet;
 
-/// Bounds of a [`SizeLimit`], bytes.
+/// Bounds of a [`SizeLimit`], in bytes.
 const LIMIT_MIN: usize = 32 << 10;
 const LIMIT_MAX: usize = 2 << 20;
-/// Larger requests use the bulk connection, bytes.
+/// Requests larger than this many bytes use the bulk connection.
 const BULK_BYTES: usize = 16 << 10;
-/// A request is given up after this, plus the time that its bytes take at [`BYTES_PER_SECOND_MIN`].
+/// A request times out after this, plus the time that its bytes take at [`BYTES_PER_SECOND_MIN`].
 const BASE_TIMEOUT: Duration = Duration::from_secs(10);
 const BYTES_PER_SECOND_MIN: f64 = 16_384.0;
 
@@ -42,7 +42,7 @@ impl Default for SizeLimit {
 }
 
 impl SizeLimit {
-    /// Drops the entries beyond the limit, but never the first. Returns the size of the rest.
+    /// Drops the entries beyond the limit, but never the first. Returns the size of those kept.
     fn truncate(&self, entries: &mut Vec<Entry>) -> usize {
         let (limit, mut bytes, mut count) = (self.0.load(Ordering::Relaxed), 0, 0);
         for size in entries.iter().map(entry_bytes) {
@@ -136,7 +136,7 @@ async fn send(
     outcome
 }
 
-/// Sends heartbeats, which openraft suspends while entries are in flight. Returns once the connection has ended, as it does when they go unanswered.
+/// Sends heartbeats, which openraft suspends while entries are in flight. Returns when the connection closes, which unanswered heartbeats cause.
 async fn keep_alive(control: &Connection, group: u16, vote: Vote, interval: Duration) {
     let heartbeat = AppendEntriesRequest::<TypeConfig> {
         vote,
@@ -152,7 +152,7 @@ async fn keep_alive(control: &Connection, group: u16, vote: Vote, interval: Dura
 }
 
 impl Client {
-    /// Sends the first entries of `rpc`, which must have some, unless they are in flight already. openraft drops this future after `wait`.
+    /// Sends a prefix of the entries in `rpc`, which must not be empty, unless it is already in flight. openraft drops this future after `timeout`.
     pub(super) async fn replicate(
         &mut self,
         rpc: AppendEntriesRequest<TypeConfig>,

@@ -1,14 +1,13 @@
-//! Brings a replica up to date that lacks more than Raft's log holds.
+//! Catches up a replica that needs entries which Raft's log no longer has.
 //!
-//! openraft calls that sending a snapshot, and takes it from then on that the replica's log matches up to the snapshot's last entry. There are three ways:
-//! - from the log archive, when the replica was away for no longer than that reaches back. It gets the same messages as any follower;
-//! - by the rest of a copy of the tables that broke off, and then from the archive what was applied since;
+//! To openraft this is sending a snapshot, after which it assumes that the replica's log matches up to the snapshot's last entry. There are three ways:
+//! - from the log archive, if that reaches back far enough. The replica gets the same messages as any follower;
+//! - by resuming an interrupted copy of the tables, and then sending the later entries from the archive;
 //! - by a new copy of the tables.
 //!
-//! So none of this is decided by what the replica says of itself: after the first two it has to pass Raft's own check, that its log has the snapshot's
-//! last entry. Two logs that share an entry are the same up to it.
+//! Success never rests on the replica's own report: after the first two, it must pass Raft's check that its log has the snapshot's last entry. Two logs that share an entry are identical up to it.
 //!
-//! Between two steps there is a pause as long as the step took, so at most half of what the link, the disks and the other replica give goes into this.
+//! Each step is followed by a pause as long as the step took, so the transfer uses at most half of the link, the disks and the other replica.
 
 use super::append::transfer_timeout;
 use super::transfers::TableCopy;
@@ -30,27 +29,27 @@ use tokio::time::{sleep, timeout};
 
 /// Timeout of a request that carries no data.
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
-/// Who is brought up to date hears of the leader so often.
+/// Interval between heartbeats to a replica that is catching up.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(250);
-/// A complete snapshot is installed within this, however large: a peer that is lost meanwhile ends the connection.
+/// Timeout for installing a snapshot of any size. It can be long, because losing the peer closes the connection.
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(3600);
-/// The pause after a step is no longer than this.
+/// Maximum pause after a step.
 const PAUSE_MAX: Duration = Duration::from_millis(200);
-/// Entries of one message, bytes; the last one may exceed it.
+/// Bytes of entries per message. The last entry may exceed the limit.
 const MESSAGE_BYTES: usize = 2 << 20;
-/// After so many messages the replica applies what it has: openraft holds in memory what waits for that.
+/// After this many messages, wait for the replica to apply them, since openraft keeps unapplied entries in memory.
 const UNAPPLIED_MESSAGES_MAX: usize = 8;
-/// A replica that applies nothing for so long is given up.
+/// The transfer fails if the replica applies nothing for this long.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Why a replica was not brought up to date.
+/// Why catching up a replica failed.
 #[derive(Debug, Error)]
 enum TransferError {
-    /// It can be tried again.
+    /// Retryable.
     #[error(transparent)]
     Call(#[from] CallError),
-    /// The tables or the log cannot be read: this replica cannot go on.
+    /// The tables or the log are unreadable, which is fatal for this replica.
     #[error("read failed: {0}")]
     Read(#[from] io::Error),
     /// The peer follows a newer leader.
@@ -59,7 +58,7 @@ enum TransferError {
 }
 
 impl Client {
-    /// Returns the vote that the peer follows. What is left of a copy of the tables, when it fails or is dropped, is in `copy`.
+    /// Returns the vote that the peer follows. If the transfer fails or is dropped, `copy` holds the unfinished table copy.
     pub(super) async fn catch_up_peer(
         &self,
         vote: Vote,
@@ -84,10 +83,10 @@ impl Client {
         copy: &mut Option<TableCopy>,
     ) -> Result<(), TransferError> {
         let link = self.link()?;
-        // Whoever cannot be reached takes nobody's turn.
+        // Connect first, so that an unreachable peer takes no permit.
         link.connection().await.map_err(CallError::from)?;
         let _permit = self.acquire_permit(link, vote).await?;
-        // A replica that installs a snapshot answers no heartbeats of that group, and the common connection is given up for it, again and again.
+        // A replica that is installing a snapshot ignores that group's heartbeats, which repeatedly closes the shared connection.
         let connection = &*link.dedicated_connection().await.map_err(CallError::from)?;
         let last = snapshot.meta.last_log_id;
         if self.send_log(connection, vote, last).await? {
@@ -100,7 +99,7 @@ impl Client {
             let index = started.meta.last_log_id.map_or(0, |id| id.index);
             self.send_tables(connection, started).await?;
             *copy = None;
-            // Its status may lag a little behind its answer, and another copy would take as long again.
+            // The peer's status may lag behind its response, and acting on it could start another full copy.
             self.wait_until_applied(connection, vote, index).await?;
             if self.send_log(connection, vote, last).await? {
                 return Ok(());
@@ -113,7 +112,7 @@ impl Client {
         Ok(())
     }
 
-    /// Waits until few enough others are brought up to date. openraft sends the peer no heartbeats meanwhile: it would stand for election.
+    /// Waits for a transfer permit. Sends heartbeats meanwhile, since openraft does not and the peer would start an election.
     async fn acquire_permit(&self, link: &Link, vote: Vote) -> Result<SemaphorePermit<'_>, TransferError> {
         let mut acquire = pin!(self.shared.links.transfers.permits.acquire());
         loop {
@@ -127,14 +126,14 @@ impl Client {
         }
     }
 
-    /// Sends what the peer lacks of the log, up to `last`; false when not all of that is here.
+    /// Sends the entries that the peer lacks, up to `last`. Returns `false` if some are unavailable or the peer's log does not match.
     async fn send_log(
         &self,
         connection: &Connection,
         vote: Vote,
         last: Option<LogId>,
     ) -> Result<bool, TransferError> {
-        // What a replica has applied is committed, so it is the same here; what follows that in its log need not be.
+        // Start from the applied index: applied entries are committed and so match ours, but later ones may not.
         let (Some(last), Some(applied)) = (last, self.applied(connection).await?) else { return Ok(false) };
         if applied < last.index {
             let (mut source, started) = (LogSource::new(self), Instant::now());
@@ -169,7 +168,7 @@ impl Client {
         self.append(connection, vote, Some(last), Vec::new()).await
     }
 
-    /// Up to which entry the peer's tables are; `None` for new ones.
+    /// Returns the peer's applied index, or `None` if its tables are empty.
     async fn applied(&self, connection: &Connection) -> Result<Option<u64>, CallError> {
         let status =
             self.call_on::<ReplicaStatus>(connection, STEP_TIMEOUT.scaled(), Kind::Status, |_| Ok(()));
@@ -204,7 +203,7 @@ impl Client {
         }
     }
 
-    /// Has the peer append committed entries behind the one `before`, if its log has that; whether it has. Without both it is a heartbeat.
+    /// Appends committed entries after `prev`, and returns whether the peer's log matched. Without `prev` and entries, this is a heartbeat.
     async fn append(
         &self,
         connection: &Connection,
@@ -223,7 +222,7 @@ impl Client {
         }
     }
 
-    /// Begins a copy of the tables.
+    /// Starts a copy of the tables.
     async fn begin_copy(
         &self,
         connection: &Connection,
@@ -246,7 +245,7 @@ impl Client {
         Ok(copy)
     }
 
-    /// Whether a copy that broke off goes on.
+    /// Tries to resume an interrupted copy, and returns whether that is possible.
     async fn resume(&self, connection: &Connection, copy: &mut TableCopy) -> Result<bool, TransferError> {
         if connection.max_level.min(Level::process_max()) < RESUMABLE_SNAPSHOTS {
             return Ok(false);
@@ -263,7 +262,7 @@ impl Client {
         }
     }
 
-    /// Sends the rest of a copy, and has it installed.
+    /// Sends the rest of a copy, and has the peer install it.
     async fn send_tables(&self, connection: &Connection, copy: &mut TableCopy) -> Result<(), TransferError> {
         self.shared.catching_up.begin(self.peer, copy.meta.last_log_id.map_or(0, |id| id.index));
         let mut last_heartbeat = Instant::now();
@@ -272,7 +271,7 @@ impl Client {
                 copy.pending = copy.stream.next_chunk().await?;
             }
             let Some(chunk) = copy.pending.clone() else { break };
-            // openraft sends no heartbeats meanwhile: in a group that has nothing else to say, the peer would stand for election.
+            // openraft sends no heartbeats meanwhile, so in an idle group the peer would start an election.
             if last_heartbeat.elapsed() > HEARTBEAT_INTERVAL.scaled() {
                 self.append(connection, copy.vote, None, Vec::new()).await?;
                 last_heartbeat = Instant::now();
@@ -298,12 +297,12 @@ impl Client {
     }
 }
 
-/// Leaves as much time to others as a step took.
+/// Throttles the transfer by sleeping as long as the step took.
 async fn pause(step: Instant) {
     sleep(step.elapsed().min(PAUSE_MAX)).await;
 }
 
-/// Entries of the log, from the archive, or from the log itself where that has them.
+/// Reads entries from the archive, falling back to the log.
 struct LogSource {
     archive: Option<ArchiveReader>,
     log: LogStore,
@@ -314,7 +313,7 @@ impl LogSource {
         Self { archive: Some(client.shared.archive.reader()), log: client.shared.log.reader() }
     }
 
-    /// The entries from `from` on and below `to`: as many as a message holds, or none where the first is not there.
+    /// Reads as many entries of `from..to` as fit in a message. Returns none if the first is unavailable.
     async fn read(&mut self, from: u64, to: u64) -> Result<Vec<Entry>, TransferError> {
         if let Some(mut archive) = self.archive.take() {
             let reading =

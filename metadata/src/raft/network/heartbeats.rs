@@ -1,24 +1,17 @@
-//! Heartbeats: one message to each peer for all groups that are led here and that it is a member of.
+//! Combined heartbeats: one message per peer for all groups that this process leads and the peer is a member of.
 //!
-//! openraft sends an empty `AppendEntries` for each group and follower, several times a second, which costs a group that does nothing some 2 ms of CPU a
-//! second over its three replicas. Here a leader's process tells each peer the vote and the last applied entry of its groups, and the peer answers with those
-//! that need the real thing. openraft's heartbeats and ticks are off while a group is quiet. What an empty `AppendEntries` does, and who does it instead:
+//! openraft sends an empty `AppendEntries` per group and follower several times a second, which costs an idle group about 2 ms of CPU per second across its three replicas. Instead, the leader's process sends each peer the vote and last applied index of its groups, and the peer replies with the groups that need a real `AppendEntries`. openraft's heartbeats and ticks are off while a group is quiet. The functions of an empty `AppendEntries` are replaced as follows:
 //!
-//! - *It renews the leader's lease*, by which a follower neither stands for election nor votes for others. [`GroupLiveness`] notes when the leader was heard, `election`
-//!   stands by that, with openraft's bounds, and [`GroupLiveness::lease_rejection`] says what openraft says to candidates meanwhile. A lease says nothing about data: what is read is
-//!   confirmed by a round of messages of its own ([`read_index`]), each sent after the question came.
-//! - *It tells a new leader's vote, or a replaced leader of a newer one.* Only a follower whose vote on the disk is that of the message is content; to
-//!   any other the leader sends the real thing, and openraft draws the conclusion.
-//! - *It tells what is committed*, where that message was lost. A follower that has applied less than its leader asks for the real thing.
-//! - *It sends again what a follower did not take.* So a leader with entries that it has not applied, which a majority may lack, is not quiet.
-//! - *It finds a follower whose log is not what it was.* One that was rolled back has applied less, or has just started, and asks for the real thing.
-//! - *It tells the leader that it is followed.* [`GroupLiveness::has_quorum`] counts the answers, by when their questions were sent. A vote that was
-//!   just given and is not on the disk yet makes no difference: who gives one may as well have answered just before.
-//! - *It shows that the leader's core goes on.* That waits for each flush of its log, so a leader whose disk hangs falls silent and is replaced. Here nothing is
-//!   said of a group whose core has waited for longer than a heartbeat, or that has lost a task.
-//! - *It lets a leader go on that is no member any more* until others know: that is a tick's work, and a leader whose members change is not quiet.
+//! - *Renewing the leader's lease*, during which a follower neither campaigns nor votes for others. [`GroupLiveness`] records when the leader was last heard, `election` applies openraft's timeouts to that, and [`GroupLiveness::lease_rejection`] rejects candidates as openraft would. Reads never rely on the lease: they are confirmed by their own round of messages ([`read_index`]), sent after the read arrived.
+//! - *Announcing a new vote to followers, or to a deposed leader.* A follower accepts the heartbeat only if its persisted vote matches. Otherwise the leader sends a real `AppendEntries`, and openraft resolves the difference.
+//! - *Propagating the commit index* after a lost message. A follower that has applied less than its leader requests a real `AppendEntries`.
+//! - *Resending entries that a follower did not take.* A leader with unapplied entries, which a majority may lack, is not quiet.
+//! - *Detecting a follower that lost log entries.* One that was rolled back has applied less or has just started, and requests a real `AppendEntries`.
+//! - *Confirming the leader's quorum.* [`GroupLiveness::has_quorum`] counts responses by the send time of their requests. A new vote that is not persisted yet does not matter, since the follower could equally have responded just before voting.
+//! - *Showing that the leader's core is alive.* The core waits for each log flush, so a leader with a hung disk goes silent and is replaced. Likewise, no heartbeat is sent for a group whose core has been stalled for longer than a heartbeat interval, or that has lost a task.
+//! - *Keeping a removed leader running* until the others know of the change. That is done on ticks, and a leader whose membership is changing is not quiet.
 //!
-//! Peers below level 3 know no such message. A group with one of them has openraft's heartbeats, for all of its members.
+//! Peers below level 3 do not support this message. A group with such a member uses openraft's heartbeats for all members.
 
 mod read_index;
 
@@ -40,59 +33,59 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::MissedTickBehavior;
 
-/// What a leader says of a group.
+/// A leader's heartbeat for one group.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct GroupHeartbeat {
     group: u16,
     vote: Vote,
-    /// The index of the last entry that it applied.
+    /// The leader's last applied index.
     applied: u64,
 }
 
-/// What a member says to its leader's heartbeat.
+/// A member's reaction to a heartbeat.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum HeartbeatReply {
     UpToDate,
-    /// It follows, and has applied less.
+    /// The member follows this leader, but has applied less.
     Behind,
-    /// It follows another, or nobody yet.
+    /// The member follows another leader, or none yet.
     NotFollowing,
 }
 
-/// The groups that need openraft's own heartbeat, and whether they follow the leader nevertheless.
+/// The groups that need openraft's own heartbeat, each with whether it follows the leader nevertheless.
 pub(crate) type FallbackGroups = Vec<(u16, bool)>;
 
-/// By id.
+/// Links by replica id.
 type Peers = Vec<(u64, Arc<Link>)>;
 
-/// The groups of this process.
+/// The liveness state of each group in this process.
 #[derive(Default)]
 pub(super) struct LivenessRegistry(Mutex<BTreeMap<u16, Weak<GroupLiveness>>>);
 
-/// What a group knows by these heartbeats.
+/// One group's liveness state, maintained by combined heartbeats.
 pub(crate) struct GroupLiveness {
     raft: Raft,
     network: Arc<GroupNetwork>,
     /// The index of the last entry that was applied.
     applied: watch::Receiver<u64>,
-    /// Between two of them.
+    /// The heartbeat interval.
     heartbeat: Duration,
-    /// A leader is followed for so long after it was heard.
+    /// How long the leader's lease lasts after each heartbeat.
     lease: Duration,
-    /// Beyond its lease: another time for each replica, so that not all stand at once.
+    /// Delay after the lease expires, randomized per replica so that they do not all campaign at once.
     election_delay: Duration,
-    /// When a follower heard its leader.
+    /// When this follower last heard from its leader.
     last_heard: Mutex<Option<Instant>>,
-    /// Where this replica leads.
+    /// Set while this replica is the leader.
     leadership: Mutex<Option<Leadership>>,
 }
 
-/// Who follows.
+/// A leader's record of its followers' acknowledgements.
 struct Leadership {
     vote: Vote,
-    /// A majority elected it not long before.
+    /// Shortly after the election. Used for peers that have not acknowledged yet.
     since: Instant,
-    /// By peer: when the last question was sent that it answered.
+    /// Send time of the last heartbeat that each peer acknowledged.
     acknowledged_at: BTreeMap<u64, Instant>,
 }
 
@@ -120,24 +113,24 @@ impl GroupLiveness {
         this
     }
 
-    /// For how long the leader has not been heard by these heartbeats; `None` when there is no leader, or none that sends them.
+    /// Returns the time since the leader's last combined heartbeat, or `None` if there is no leader or it sends none.
     pub(crate) fn leader_silence(&self) -> Option<Duration> {
         let has_leader = self.network.vote.lock().is_some_and(|vote| vote.committed);
         self.last_heard.lock().filter(|_| has_leader).map(|last_heard| last_heard.elapsed())
     }
 
-    /// Whether a follower that has not heard its leader for so long stands for election.
+    /// Whether a follower should campaign after this much silence.
     pub(crate) fn is_overdue(&self, leader_silence: Duration) -> bool {
         leader_silence > self.lease + self.election_delay
     }
 
-    /// From now on openraft's own clocks count again.
+    /// Hands timing back to openraft's own timers.
     pub(crate) fn reset(&self) {
         *self.last_heard.lock() = None;
         self.raft.runtime_config().tick(true);
     }
 
-    /// The answer to a candidate while a leader has its lease.
+    /// Returns the rejection for a candidate while the leader's lease is valid.
     pub(crate) fn lease_rejection(&self) -> Option<VoteResponse<u64>> {
         self.leader_silence().filter(|leader_silence| *leader_silence <= self.lease)?;
         let last_log_id = self.raft.data_metrics().borrow().last_log;
@@ -145,7 +138,7 @@ impl GroupLiveness {
         Some(VoteResponse { vote, vote_granted: false, last_log_id })
     }
 
-    /// Whether a majority has followed this leader within this time; `None` where openraft's own heartbeats tell.
+    /// Whether a majority has acknowledged this leader within `within`. Returns `None` if openraft's own heartbeats are in use.
     pub(crate) fn has_quorum(&self, within: Duration) -> Option<bool> {
         let metrics = self.raft.server_metrics().borrow().clone();
         let leadership = self.leadership.lock();
@@ -157,12 +150,12 @@ impl GroupLiveness {
         Some(has_majority(metrics.membership_config.membership(), follows))
     }
 
-    /// Whether this replica follows who leads by this vote: it has no other one on its disk.
+    /// Whether `leader` is a committed vote that equals this replica's persisted vote.
     pub(crate) fn follows(&self, leader: Vote) -> bool {
         leader.committed && *self.network.vote.lock() == Some(leader)
     }
 
-    /// A leader's heartbeat: what this replica has to say to it.
+    /// Handles a leader's heartbeat.
     fn on_heartbeat(&self, from: u64, heartbeat: &GroupHeartbeat) -> HeartbeatReply {
         if heartbeat.vote.leader_id.voted_for() != Some(from) || !self.follows(heartbeat.vote) {
             return HeartbeatReply::NotFollowing;
@@ -183,12 +176,12 @@ impl GroupLiveness {
         failed.map(str::to_owned).or_else(stopped)
     }
 
-    /// Whether openraft does nothing for the group, because its log is not written, or because it has ended: then it goes on to say that it leads.
+    /// Whether openraft is making no progress, because its log write is stuck or it has failed. It still reports itself as leader then.
     fn is_stalled(&self) -> bool {
         self.network.log.stall_duration() > self.heartbeat || self.failure().is_some()
     }
 
-    /// Where this replica leads, and all members that are connected know these heartbeats: what it says, and to whom. Has openraft do what is left.
+    /// Returns the heartbeat and its recipients, if this replica leads and all connected members support combined heartbeats. Enables openraft's own heartbeats and ticks when they are needed.
     fn next_heartbeat(&self) -> Option<(GroupHeartbeat, Peers)> {
         if self.failure().is_some() {
             // The core may have outlived the failed task. Without ticks it sends no heartbeats and starts no election.
@@ -202,7 +195,7 @@ impl GroupLiveness {
         let peers = leads.then(|| self.peers(&metrics)).flatten();
         let mut leadership = self.leadership.lock();
         let Some(peers) = peers else {
-            // Who leads may have followed before, without a clock of its own.
+            // A new leader may have had its ticks disabled as a follower.
             if leadership.take().is_some() || leads {
                 self.raft.runtime_config().heartbeat(true);
                 self.raft.runtime_config().tick(true);
@@ -224,7 +217,7 @@ impl GroupLiveness {
         Some((GroupHeartbeat { group: self.network.group, vote: metrics.vote, applied }, peers))
     }
 
-    /// The other members; `None` when one of them does not know these heartbeats.
+    /// Returns the other members, or `None` if one of them does not support combined heartbeats.
     fn peers(&self, metrics: &RaftServerMetrics<u64, Replica>) -> Option<Peers> {
         let others = metrics.membership_config.membership().nodes().filter(|(id, _)| **id != metrics.id);
         let links =
@@ -247,19 +240,19 @@ fn is_leader(metrics: &RaftServerMetrics<u64, Replica>) -> bool {
     metrics.state == ServerState::Leader && metrics.vote.committed
 }
 
-/// Whether the members do not change just now, and the leader stays one of them.
+/// Whether no membership change is in progress and the leader is a voter.
 fn is_stable(membership: &Membership<u64, Replica>, leader: u64) -> bool {
     matches!(&membership.get_joint_config()[..], [voters] if voters.contains(&leader))
 }
 
-/// Of each set of voters, while they change.
+/// During a joint configuration, requires a majority of each voter set.
 fn has_majority(membership: &Membership<u64, Replica>, is_present: impl Fn(&u64) -> bool) -> bool {
     let mut sets = membership.get_joint_config().iter();
     sets.all(|voters| voters.iter().filter(|id| is_present(id)).count() > voters.len() / 2)
 }
 
 impl PeerLinks {
-    /// Takes the heartbeats of another process.
+    /// Handles the combined heartbeats from another process.
     pub(crate) fn on_heartbeats(&self, from: u64, heartbeats: &[GroupHeartbeat]) -> FallbackGroups {
         let fallbacks = heartbeats.iter().filter_map(|heartbeat| {
             let reply = self.liveness(heartbeat.group).map(|liveness| liveness.on_heartbeat(from, heartbeat));
@@ -273,7 +266,7 @@ impl PeerLinks {
         self.liveness.0.lock().get(&group)?.upgrade()
     }
 
-    /// What is to be sent, by peer and address: not all groups may have heard yet where a member is.
+    /// Groups the heartbeats by peer and address, since groups may temporarily disagree on a member's address.
     fn heartbeats(&self) -> BTreeMap<(u64, HostPort), (Arc<Link>, Vec<GroupHeartbeat>)> {
         let groups: Vec<Arc<GroupLiveness>> =
             self.liveness.0.lock().values().filter_map(Weak::upgrade).collect();
@@ -317,7 +310,7 @@ fn fallback_groups(response: &Frame) -> Option<BTreeMap<u16, bool>> {
     Some(groups.into_iter().collect())
 }
 
-/// Sends heartbeats for as long as the process runs, to each peer by itself: one that does not answer keeps no other waiting.
+/// Sends heartbeats for the lifetime of the process. Each peer has its own task, so an unresponsive one delays no others.
 pub(crate) async fn send_heartbeats(links: Arc<PeerLinks>, timing: RaftTiming) {
     if Level::process_max() < GROUP_HEARTBEATS {
         return std::future::pending().await;

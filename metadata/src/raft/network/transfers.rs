@@ -1,4 +1,4 @@
-//! Copies of tables on their way to other replicas, of all groups of the process: a few at once, and those that broke off, which go on where they were.
+//! Table copies being sent to other replicas, across all groups of the process. Limits their concurrency, and keeps interrupted copies for resumption.
 
 use crate::raft::RESUME_TIMEOUT;
 use crate::raft_types::{SnapshotMeta, SnapshotStream, Vote};
@@ -10,28 +10,28 @@ use std::time::Instant;
 use tenfour_types::Scaled;
 use tokio::sync::Semaphore;
 
-/// So many replicas of groups are brought up to date at once; the others wait.
+/// Maximum number of concurrent catch-up transfers.
 const CONCURRENCY_MAX: usize = 4;
-/// So many copies are kept that broke off. Each holds a view of its tables, and a thread that waits.
+/// Maximum number of interrupted copies kept. Each holds a table view and a blocked thread.
 const INTERRUPTED_MAX: usize = 8;
 
-/// A copy that is sent.
+/// An outgoing copy of a group's tables.
 pub(super) struct TableCopy {
     pub(super) vote: Vote,
     pub(super) meta: SnapshotMeta,
     pub(super) stream: SnapshotStream,
-    /// Its name at the replica.
+    /// The receiver's id for this transfer.
     pub(super) session: u64,
     /// Bytes that the replica is known to have.
     pub(super) acknowledged: u64,
-    /// What comes behind them. The replica may have it.
+    /// The next chunk, which the replica may already have.
     pub(super) pending: Option<Bytes>,
-    /// All of it was sent, and it may have been installed: it does not go on.
+    /// Everything was sent and may have been installed, so the copy cannot be resumed.
     pub(super) is_fully_sent: bool,
 }
 
 impl TableCopy {
-    /// Goes on behind what the replica says that it has; whether that can be.
+    /// Resumes at the offset that the replica reports. Returns `false` if that offset is not usable.
     pub(super) fn resume(&mut self, received: u64) -> bool {
         let pending = self.pending.as_ref().map_or(0, |pending| pending.len() as u64);
         if received == self.acknowledged + pending {
@@ -41,13 +41,13 @@ impl TableCopy {
     }
 }
 
-/// By group and peer, since when they wait.
+/// Interrupted copies and their suspension times, by group and peer.
 type InterruptedCopies = BTreeMap<(u16, u64), (Instant, TableCopy)>;
 
-/// What is under way.
+/// The transfers of this process.
 pub(super) struct Transfers {
     pub(super) permits: Semaphore,
-    /// `None` once the process lets go of its tables.
+    /// `None` after `close`.
     interrupted: Mutex<Option<InterruptedCopies>>,
 }
 
@@ -58,7 +58,7 @@ impl Default for Transfers {
 }
 
 impl Transfers {
-    /// Keeps a copy that broke off for a while.
+    /// Keeps an interrupted copy for up to `RESUME_TIMEOUT`.
     pub(super) fn suspend(self: &Arc<Self>, group: u16, peer: u64, copy: TableCopy) {
         let mut interrupted = self.interrupted.lock();
         let Some(suspended) = &mut *interrupted else { return };
@@ -77,13 +77,13 @@ impl Transfers {
         });
     }
 
-    /// The copy for a peer that this leader has begun before.
+    /// Takes the interrupted copy for a peer, if it was started under the same vote.
     pub(super) fn take(&self, group: u16, peer: u64, vote: Vote) -> Option<TableCopy> {
         let (_, copy) = self.interrupted.lock().as_mut()?.remove(&(group, peer))?;
         (copy.vote == vote).then_some(copy)
     }
 
-    /// Lets go of all tables, now and later.
+    /// Drops all interrupted copies to release their tables, and accepts no more.
     pub(super) fn close(&self) {
         drop(self.interrupted.lock().take());
     }

@@ -1,9 +1,8 @@
 //! Keeps a replica whose directory was rolled back (restored from a volume snapshot, say) from electing a leader that lacks committed entries.
 //!
-//! Raft's election rule compares a candidate's log with the voter's own, and so relies on voters never forgetting. A replica cannot tell by itself
-//! that it was rolled back, so every replica also holds candidates, including itself, to what its peers have told it:
-//! - once it has heard from a leader, to that leader's commit position. No candidate that lacks it could win a correct election;
-//! - until then, to the most recent log among the voters that respond. That voter may be unable to win, so this applies only for a while after the start.
+//! Raft's election rule compares a candidate's log with the voter's own, and so relies on voters never forgetting. A replica cannot detect its own rollback, so every replica also requires candidates, including itself, to have:
+//! - once it has heard from a leader, that leader's commit position. No candidate that lacks it could win a correct election;
+//! - until then, the most recent log among the voters that respond. That voter may be unable to win, so this applies only for a while after startup.
 //!
 //! Neither helps if the only replicas that still have the entries are down when the rolled-back one starts.
 
@@ -18,7 +17,7 @@ use std::time::{Duration, Instant};
 use tenfour_metadata_client::net::Kind;
 use tenfour_types::Scaled;
 
-/// For how many election timeouts after its start a replica defers to peers with more recent logs.
+/// Number of election timeouts after startup during which a replica defers to peers with more recent logs.
 const DEFER_ELECTION_TIMEOUTS: u32 = 10;
 
 /// What one group of this replica knows about the logs of its peers.
@@ -40,7 +39,7 @@ impl VoteGuard {
         known.committed = known.committed.max(committed);
     }
 
-    /// The rejection of a candidate whose log is known to be too old, and of any during the first survey; `None` leaves the decision to openraft. `vote` is this replica's.
+    /// Rejects a candidate whose log is known to be too old, and any candidate during the first survey. `None` leaves the decision to openraft. `vote` is this replica's.
     pub(in crate::raft) fn rejection(
         &self,
         request: &VoteRequest<u64>,
@@ -57,7 +56,7 @@ impl VoteGuard {
     }
 }
 
-/// Asks the other voters where their logs end, from the start of the group until it has a leader or the time to defer is over. Never returns.
+/// Polls the other voters for the ends of their logs, from startup until the group has a leader or the deferral period ends. Never returns.
 pub(in crate::raft) async fn survey(raft: Raft, network: Arc<GroupNetwork>, id: u64, timing: RaftTiming) {
     let (guard, interval) = (&network.vote_guard, timing.heartbeat.scaled());
     let end = Instant::now() + DEFER_ELECTION_TIMEOUTS * timing.election_max.scaled();

@@ -1,7 +1,6 @@
-//! Has what is kept beside the rows of each index group made, once: tables that are older than it begin without.
+//! One-time backfill of each index group's derived data, which tables from older versions lack.
 //!
-//! That is the secondary index of the stripe table, and what buckets hold. The leader of a group sends the command that takes the next rows until all are
-//! done; a new leader goes on where the table says. Of a new cluster it is a few commands over an empty table.
+//! The derived data are the stripe table's secondary index and the bucket usage counters. The group's leader commits one command per batch of rows until all are done; a new leader resumes from the cursor in the table. In a new cluster, this takes a few commands on an empty table.
 
 use crate::raft::Group;
 use crate::server::Core;
@@ -16,14 +15,14 @@ use tenfour_types::{CommandId, ConfigVersion, LeaseId, Scaled};
 use tokio::task::JoinSet;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Rows of one command: every replica applies it between two of clients.
+/// Rows per command. Client commands wait while a replica applies it.
 const BATCH_ROWS: u32 = 512;
 
-/// What is made of the rows.
+/// One kind of backfill.
 #[derive(Clone, Copy)]
 struct Backfill {
     is_done: fn(&dyn Table) -> Result<bool, TableError>,
-    /// Takes the next rows.
+    /// Builds the command that processes the next batch of rows.
     command: fn(u32) -> IndexCommand,
 }
 
@@ -54,9 +53,9 @@ impl Backfill {
     async fn run(self, core: Arc<Core>, number: u16) {
         let level = INDEX_COMMANDS.level_of(&(self.command)(0));
         loop {
-            // Older replicas would not know the command.
+            // Older replicas cannot decode the command.
             let is_known = || core.cluster.local_view().is_ok_and(|view| view.overview.level >= level);
-            // It may have gone to other replicas, and may come back.
+            // The group may have moved to other replicas, and may move back.
             let Some(group) = core.group(number).filter(|_| core.is_leader(number) && is_known()) else {
                 tokio::time::sleep(POLL_INTERVAL.scaled()).await;
                 continue;
@@ -68,7 +67,7 @@ impl Backfill {
                     if !self.step(&group).await {
                         tokio::time::sleep(POLL_INTERVAL.scaled()).await;
                     }
-                    // Clients have most of the time.
+                    // Leave two thirds of the time to clients.
                     tokio::time::sleep(started.elapsed() * 2).await;
                 }
                 None => tokio::time::sleep(POLL_INTERVAL.scaled()).await,
@@ -76,7 +75,7 @@ impl Backfill {
         }
     }
 
-    /// By this replica's table, which may be behind; a command too many changes nothing.
+    /// Checks the local table, which may lag. A redundant command is harmless.
     async fn is_done_in(self, group: &Group) -> Option<bool> {
         let machine = group.machine.clone();
         let read = move || machine.read(|table, _| (self.is_done)(table));

@@ -1,9 +1,6 @@
-//! The balancer: the leader of group 0 moves slots to where they belong now, a few at a time.
+//! The balancer, with which the leader of group 0 moves slots to their desired targets, a few at a time.
 //!
-//! It decides nothing about places (`tenfour_placement::next_moves` does) and keeps no state that matters: a new leader looks at the
-//! map and goes on. Its step names the epoch that it was decided by, so that two leaders, or a change in between, move nothing
-//! twice. It waits while the fences of the last change are on their way, and until half of what is on its way is whole;
-//! only targets that get little do not wait for that.
+//! `tenfour_placement::next_moves` chooses the moves. The balancer keeps no essential state: a new leader continues from the map. Each step names the epoch that it was planned for, so two leaders or a concurrent change cannot move a slot twice. It waits until the fences of the last change are committed, and until half of the moving slots are complete. Only targets with few incoming moves are exempt from the latter.
 
 use crate::server::Core;
 use crate::server::repair_rate::RepairRate;
@@ -17,7 +14,7 @@ use tenfour_placement::{ClusterMap, extra_moves, next_moves};
 use tenfour_types::{Level, Scaled};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// Whatever the operator says: the moves of one step fit a log entry.
+/// Caps the operator's setting, so that one step fits in a log entry.
 const SLOTS_PER_STEP_MAX: usize = 32 << 10;
 
 pub(in crate::server) async fn run(core: Arc<Core>) {
@@ -38,7 +35,7 @@ pub(in crate::server) async fn run(core: Arc<Core>) {
         }
         let Ok(view) = core.cluster.local_view() else { continue };
         let decided_by = Some((view.map.epoch, view.pace));
-        // An older replica would not know the command, nor would its map be the same.
+        // An older replica would not support the command, and its map would diverge.
         let is_too_old = view.overview.level == Level::FIRST;
         if settled == decided_by || is_too_old || !view.overview.fences_pending.is_empty() {
             continue;
@@ -55,7 +52,7 @@ pub(in crate::server) async fn run(core: Arc<Core>) {
     }
 }
 
-/// What is to move next, if anything is; little, until enough of what moved before is whole.
+/// Plans the next moves, if any. While most earlier moves are incomplete, only a few extra ones are allowed.
 fn step(map: &ClusterMap, pace: RebalanceRate) -> Option<ClusterCommand> {
     let concurrency = pace
         .slots

@@ -1,18 +1,12 @@
-//! The failure detector: the leader of group 0 marks silent nodes down, heard ones up, takes out those that stay away, takes
-//! poisoned targets out, and ends the leases of gateways that never came back.
+//! The failure detector. The leader of group 0 marks silent nodes down and later out, marks responding nodes up, takes poisoned targets out of service, and ends the leases of silent gateways.
 //!
-//! Signs of life are kept in memory; only a verdict becomes a log entry. A fresh leader has heard of nobody and gives everyone
-//! the full time from the moment it began to lead, and twice the time until a node is down: nodes have to find it first. Its verdicts are hints for placement: nothing relies on them for safety.
+//! Heartbeats are kept in memory; only state changes are written to the log. A new leader has no heartbeats, so it restarts all timeouts from its election, and doubles the down timeout because nodes must first discover it. The states are placement hints: safety never depends on them.
 //!
-//! A node goes *suspect* (shown, nothing else), then *down* (not asked; its shards stay its own), then *out* (they are rebuilt
-//! elsewhere). It is taken out only while ten shards of every row are in service without it: with fewer nothing can be rebuilt,
-//! and moving slots away from where the shards are would only hide them. Who was taken out is brought back by an operator.
+//! A node becomes *suspect* (for display only), then *down* (it gets no requests, but keeps its shards), then *out* (its shards are rebuilt elsewhere). It is marked out only if every placement group keeps ten shards in service without it: with fewer, nothing can be rebuilt, and moving slots away from the shards would only hide them. Only an operator can bring back a node that is out.
 //!
-//! A node none of whose disks is open yet says so. That takes long where they are large: it is down meanwhile, and not out, since it judges its
-//! disks itself: one that does not answer it calls poisoned. Nodes of earlier versions do not, and have six times as long as a silent one.
+//! A node reports it if none of its disks is open yet, which can take long with large disks. Meanwhile it is down but never out, because it monitors its own disks and reports an unresponsive one as poisoned. Nodes of earlier versions do not, and are marked out after six times the normal timeout.
 //!
-//! A gateway's lease holds back what was deleted since its last word. One that ends while its gateway sleeps is fenced like any other: what
-//! is committed under it later is refused, and the gateway takes another one.
+//! A gateway's lease delays garbage collection of everything deleted since its last heartbeat. A lease that expires while its gateway is suspended is fenced like any other: later commits under it are rejected, and the gateway acquires a new one.
 
 use crate::server::Core;
 use crate::server::cluster::LastHeartbeat;
@@ -28,19 +22,19 @@ use tenfour_types::limits::DATA_SHARDS;
 use tenfour_types::{LeaseId, Level, NodeId, Scaled, TargetId};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// A node that opens its targets and says nothing of each is out after so many times as long as a silent one: a disk may hang.
+/// Multiplies the out timeout for a node that is opening its targets and reports no per-disk status: one of its disks may hang.
 const OPENING_FACTOR: u32 = 6;
-/// A node that this leader has not heard of yet is down after so many times as long as one that fell silent.
+/// Multiplies the down timeout for a node that has not yet sent a heartbeat to this leader.
 const UNHEARD_FACTOR: u32 = 2;
 
-/// For how long a node may be silent (who is suspected is the business of whoever shows it).
+/// Heartbeat timeouts. The suspect timeout is not here, since it only affects status reports.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(in crate::server) struct SilenceLimits {
-    /// Until it is down.
+    /// Silence after which a node is marked down.
     pub(in crate::server) down: Duration,
-    /// Until it is out; `None`: it never is by itself.
+    /// Silence after which a node is marked out; `None` disables this.
     pub(in crate::server) out: Option<Duration>,
-    /// Until a gateway's lease is ended; `None`: it never is by itself.
+    /// Silence after which a gateway's lease is ended; `None` disables this.
     pub(in crate::server) gateway_out: Option<Duration>,
 }
 
@@ -66,7 +60,7 @@ pub(in crate::server) async fn run(core: Arc<Core>) {
                 core.silence_limits,
             )
         };
-        // Before that level no gateway says that it lives.
+        // At the first level, gateways send no heartbeats.
         let limits = core.silence_limits.gateway_out.filter(|_| view.overview.level > Level::FIRST);
         commands.extend(expire_leases(
             &mut core.cluster.lease_heartbeats.lock(),
@@ -82,10 +76,10 @@ pub(in crate::server) async fn run(core: Arc<Core>) {
     }
 }
 
-/// What the leader has heard, and when.
+/// The heartbeats that the leader has received.
 struct Observations<'a> {
     heartbeats: &'a BTreeMap<NodeId, LastHeartbeat>,
-    /// Since when this replica leads.
+    /// When this replica became the leader.
     since: Instant,
     now: Instant,
 }
@@ -102,9 +96,9 @@ fn node_commands(
     limits: SilenceLimits,
 ) -> Vec<ClusterCommand> {
     let mut commands = Vec::new();
-    // It looks at every row, so it is asked once for all who stay away.
+    // Scans every placement group, so it is evaluated at most once for all overdue nodes.
     let leaves_enough = LazyCell::new(|| enough_shards_remain(map, observations.heartbeats));
-    // Both are in the order of nodes.
+    // Both maps are sorted by node id.
     let mut heartbeats = observations.heartbeats.iter().peekable();
     for (&node, known) in &map.nodes {
         while heartbeats.next_if(|(other, _)| **other < node).is_some() {}
@@ -132,7 +126,7 @@ fn node_commands(
     commands
 }
 
-/// What it decides when all that is known of the nodes, and what time it is, come from the caller.
+/// Runs one detector pass on the given heartbeats and times, for benchmarks.
 #[cfg(feature = "bench")]
 pub(in crate::server) fn detect(
     map: &ClusterMap,
@@ -143,7 +137,7 @@ pub(in crate::server) fn detect(
     node_commands(map, &Observations { heartbeats, since, now }, limits)
 }
 
-/// Ends the leases whose holders were silent for too long. One that is new here is heard of with this.
+/// Returns commands that end the leases of silent gateways. The timeout of a newly seen lease starts now.
 fn expire_leases(
     holders: &mut BTreeMap<LeaseId, Instant>,
     leases: &[(LeaseId, String)],
@@ -159,18 +153,17 @@ fn expire_leases(
     leases.filter(is_expired).map(|lease| ClusterCommand::EndLease { lease }).collect()
 }
 
-/// Whether ten shards of every row are in service without those nodes that are down, and without the disks that others do not serve.
+/// Returns whether every placement group has ten shards in service, not counting down nodes or disks that are reported unhealthy.
 fn enough_shards_remain(map: &ClusterMap, heartbeats: &BTreeMap<NodeId, LastHeartbeat>) -> bool {
     let served = serving_targets(map, heartbeats);
-    // Those written since a slot moved are on its target alone, and the others on any of its sources.
+    // Shards written since a slot moved are only on its new target; older ones may be on any of its sources.
     let is_available =
         |slot: &&Slot| iter::once(&slot.target).chain(&slot.sources).all(|target| served.contains(target));
     let available = |row: &PlacementGroup| row.slots.iter().filter(is_available).count();
     map.groups.iter().all(|row| available(row) >= DATA_SHARDS)
 }
 
-/// The targets that can be asked. They are found once, since there are a hundred times as many slots. A node that this leader has not heard of by now died
-/// with the last one, though the map may still call it up.
+/// Returns the reachable targets. Computed once, since there are a hundred times as many slots as targets. A node that has sent this leader no heartbeat by now is assumed to have failed with the previous leader, even if the map still shows it as up.
 fn serving_targets(map: &ClusterMap, heartbeats: &BTreeMap<NodeId, LastHeartbeat>) -> HashSet<TargetId> {
     let reported = heartbeats.values().flat_map(|heartbeats| &heartbeats.targets);
     let unhealthy: HashSet<TargetId> =
@@ -194,7 +187,7 @@ mod tests {
     const LIMITS: SilenceLimits =
         SilenceLimits { down: Duration::from_secs(3), out: Some(Duration::from_secs(60)), gateway_out: None };
 
-    /// A leader whose clock the test moves, and whose verdicts are done at once.
+    /// A leader with a manual clock, whose commands are applied immediately.
     struct MockLeader {
         map: ClusterMap,
         heartbeats: BTreeMap<NodeId, LastHeartbeat>,
@@ -238,7 +231,7 @@ mod tests {
             self.heartbeats.insert(NodeId(node), heartbeat);
         }
 
-        /// So many seconds pass, in which a node opens its targets, and says so of each or not.
+        /// Advances the clock while `node` is opening its targets and reports `offline_disks`.
         fn advance_opening(&mut self, seconds: u64, node: u32, offline_disks: &[OfflineDisk]) {
             for _ in 0..seconds {
                 self.advance(1, &[node]);
@@ -247,7 +240,7 @@ mod tests {
             }
         }
 
-        /// So many seconds pass, in which all but some nodes beat.
+        /// Advances the clock while all nodes except `silent` send heartbeats.
         fn advance(&mut self, seconds: u64, silent: &[u32]) {
             for _ in 0..seconds * 2 {
                 self.now += Duration::from_millis(500);
@@ -344,7 +337,7 @@ mod tests {
         assert_eq!((leader.count(NodeState::Down), leader.count(NodeState::Out)), (5, 0));
         leader.advance(1, &[1, 2, 3, 4]);
         assert_eq!((leader.state(5), leader.count(NodeState::Out)), (NodeState::Up, 4), "ten shards remain");
-        // Nothing has been rebuilt yet: a fifth one would take shards that are needed for it.
+        // Nothing has been rebuilt yet, so marking a fifth node out would remove shards that repair needs.
         leader.advance(120, &[1, 2, 3, 4, 6]);
         assert_eq!(leader.state(6), NodeState::Down);
         leader.map.groups.iter_mut().flat_map(|row| &mut row.slots).for_each(|slot| slot.sources.clear());

@@ -1,7 +1,6 @@
-//! The fence driver: carries group 0's decisions into the index groups, in order, and tells group 0 when they are committed.
+//! The fence driver: commits group 0's fences to the index groups, in order, and reports their completion to group 0.
 //!
-//! Every replica runs it, one task for each index group, and only the leader of group 0 acts. A fence that is sent twice, by
-//! an old leader and a new one, changes nothing the second time.
+//! Every replica runs one task per index group, but only the leader of group 0 acts. Fences are idempotent, so an old and a new leader may both send the same one.
 
 use crate::server::Core;
 use crate::state::pending_fences;
@@ -13,11 +12,11 @@ use tenfour_metadata_client::client::{Metadata, MetadataConfig};
 use tenfour_types::{CommandId, ConfigVersion, LeaseId, MetaGroupId};
 use tokio::task::JoinSet;
 
-/// A driver that failed, or that hears nothing, looks again after this.
+/// Poll interval after a failure or while idle.
 const RETRY_INTERVAL: Duration = Duration::from_millis(300);
-/// Fences that are carried at once.
+/// Maximum number of fences per batch.
 const BATCH_FENCES: usize = 64;
-/// One fence is committed within this, or tried again.
+/// Deadline for committing one fence, after which it is retried.
 const FENCE_DEADLINE: Duration = Duration::from_secs(5);
 
 pub(in crate::server) fn spawn(core: &Arc<Core>, tasks: &mut JoinSet<()>) {
@@ -28,7 +27,7 @@ pub(in crate::server) fn spawn(core: &Arc<Core>, tasks: &mut JoinSet<()>) {
     }
 }
 
-/// Carries them into a group that has come later.
+/// Runs the fence driver for a group that was created after startup.
 pub(in crate::server) async fn drive_new_group(core: Arc<Core>, group: MetaGroupId) {
     let metadata = metadata_client(&core);
     drive(core, metadata, group).await;
@@ -54,7 +53,7 @@ async fn drive(core: Arc<Core>, metadata: Metadata, group: MetaGroupId) {
     }
 }
 
-/// Carries what is pending for a group; whether anything was.
+/// Commits a batch of the group's pending fences. Returns whether it made progress.
 async fn propagate(core: &Core, metadata: &Metadata, group: MetaGroupId) -> bool {
     let machine = core.cluster_group().machine.clone();
     let pending = tokio::task::spawn_blocking(move || {

@@ -1,8 +1,6 @@
-//! Changes of voters that were cut off halfway.
+//! Completes interrupted membership changes.
 //!
-//! Between two sets of voters a group needs a majority of each. Whoever asked for the change takes the second step as soon as the first is
-//! committed; but when it or the leader is lost between the two, nobody does, and the group goes on to need replicas that were removed. Its
-//! leader takes the step then.
+//! In joint consensus, a group needs a majority of both the old and the new voters. Normally the requester of a change takes the second step as soon as the first is committed. If the requester or the leader fails in between, the group would keep depending on removed replicas, so its leader takes the second step instead.
 
 use crate::raft::Group;
 use crate::raft_types::LogId;
@@ -13,15 +11,15 @@ use std::time::{Duration, Instant};
 use tenfour_types::{MetaGroupId, Scaled};
 use tokio::sync::Mutex;
 
-/// Whoever asked for a change takes its second step within this, or has asked the next leader.
+/// Time allowed for the requester to take the second step, or to retry with the next leader.
 const SECOND_STEP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// By group: the first step that waits for its second, and since when.
+/// For each group in joint consensus, the log id of the joint configuration and when it was first seen.
 #[derive(Default)]
 pub(in crate::server) struct JointConsensus(BTreeMap<u16, (LogId, Instant)>);
 
 impl JointConsensus {
-    /// Has the second step taken where it is overdue; waits for nothing.
+    /// Spawns the second step for groups in which it is overdue. Does not block.
     pub(in crate::server) fn poll(&mut self, core: &Arc<Core>, now: Instant) {
         for group in core.groups.iter() {
             let Some((step, _)) = joint_config(&group) else {
@@ -40,7 +38,7 @@ impl JointConsensus {
     }
 }
 
-/// Takes the second step, unless somebody is changing the voters just now: that change begins with what it finds. Whether it was taken.
+/// Takes the second step and returns whether it succeeded. Does nothing during another membership change, which starts from the current configuration anyway.
 async fn complete(core: Arc<Core>, group: MetaGroupId) -> bool {
     let guard = core.membership_locks.get(usize::from(group.0)).map(Mutex::try_lock);
     let (Some(group), Some(Ok(_guard))) = (core.group(group.0), guard) else { return false };
@@ -49,8 +47,7 @@ async fn complete(core: Arc<Core>, group: MetaGroupId) -> bool {
     group.raft.change_membership(voters, false).await.is_ok()
 }
 
-/// The committed first step of a change, and its new voters, where this replica leads. Without a majority of both sets the operator has the choice
-/// to go back.
+/// Returns the log id and new voters of a committed joint configuration, if this replica leads with a quorum. Without a majority of both sets, the operator may still choose to roll back.
 fn joint_config(group: &Group) -> Option<(LogId, BTreeSet<u64>)> {
     if !group.has_quorum() {
         return None;
@@ -76,7 +73,7 @@ mod tests {
     use tenfour_metadata_client::api::ClusterEnvelope;
     use tokio::time::{sleep, timeout};
 
-    /// Takes the first step of the removal of whoever leads, and not the second. Returns it and the other one.
+    /// Takes only the first step of removing the current leader. Returns the leader and the other replica.
     async fn half_remove_the_leader([one, other]: [&MetadataServer; 2]) -> [&MetadataServer; 2] {
         loop {
             for [leader, other] in [[one, other], [other, one]] {
@@ -90,7 +87,7 @@ mod tests {
                         && metrics.last_applied >= membership
                 };
                 if is_ready {
-                    // Asked for, and not waited for.
+                    // Submit the change without waiting for it.
                     let _ = raft.change_membership(BTreeSet::from([other.core.id]), false).now_or_never();
                     let is_joint = |metrics: &openraft::RaftMetrics<_, _>| {
                         metrics.membership_config.membership().get_joint_config().len() == 2
@@ -115,7 +112,7 @@ mod tests {
         let (one, two) = futures::join!(start(1, &peers, dir.path()), start(2, &peers, dir.path()));
         let [removed, left] = timeout(TIMEOUT, half_remove_the_leader([&one, &two])).await.unwrap();
 
-        // Not while an operator changes them.
+        // The change is not completed while an operator holds the membership lock.
         let guard = removed.core.membership_locks[0].lock().await;
         assert!(!complete(Arc::clone(&removed.core), MetaGroupId(0)).await);
         drop(guard);
@@ -134,7 +131,7 @@ mod tests {
                 sleep(POLL_INTERVAL).await;
             }
         };
-        // Each command is answered, also what is under way while it goes.
+        // Every command gets a response, including those in flight while the leader steps down.
         let reported = async {
             let command = ClusterCommand::RemoveUser { access_key: "nobody".to_owned() };
             let envelope = postcard::to_stdvec(&ClusterEnvelope { id: None, command }).unwrap();

@@ -1,5 +1,4 @@
-//! What the leader of a group does unasked: it judges who is there, moves slots, carries fences into the index groups, has the stripe table
-//! listed, says what time it is, and completes changes of voters that were cut off.
+//! Background tasks of group leaders: failure detection, slot balancing, fence propagation, backfills, cluster time, and completion of interrupted membership changes.
 
 pub(super) mod backfill;
 pub(super) mod balancer;

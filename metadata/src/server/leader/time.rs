@@ -1,15 +1,8 @@
-//! The cluster's time, by which object lock and lifecycle go: the leader of group 0 has it committed about twice a minute, and fences carry it into the
-//! index groups. It is kept only while a bucket needs it, or an encryption key that is to be deleted. A gateway that needs a later time, because a
-//! retention or a lifecycle day has just ended, requests an extra commit (`ClusterQuery::RefreshTime`).
+//! Cluster time, which object lock and lifecycle rules use. The leader of group 0 commits it about twice a minute, and fences propagate it to the index groups. It is maintained only while a bucket needs it or an encryption key is scheduled for deletion. A gateway that needs a later time, because a retention or a lifecycle day has just ended, requests an extra commit (`ClusterQuery::RefreshTime`).
 //!
-//! Nodes tell their clocks with their heartbeats. The time is what more than half of all nodes have reached, so no machine alone sets it forward, and it
-//! stands still while half of them are silent. It never goes back. Each replica watches how it goes: what it saw go on while it ran goes no faster than
-//! [`SPEEDUP_MAX`] times the replica's own steady clock, whatever the nodes say. So clocks that jump together, by a time server that is wrong, win as much again as the
-//! time for which they are wrong, at most.
+//! Nodes report their clocks in heartbeats. Cluster time is the time that a majority of all nodes have reached, so no single machine can advance it, and it stops while half of the nodes are silent. It never decreases. Once a replica has observed it advancing, that replica limits it to [`SPEEDUP_MAX`] times the rate of its own monotonic clock, whatever the nodes report. So if all clocks jump ahead because of a faulty time server, cluster time gains at most the duration of the fault.
 //!
-//! **What remains.** A leader that has not seen the time go on since its process began cannot know how long the cluster was away, and believes the nodes.
-//! Where all replicas start again while most nodes' clocks are ahead, the time jumps there, and stays until real time has caught up: what was retained for less is
-//! free, and lifecycle rules find objects older than they are. Clocks that were never set do no harm: what shows a time before this program existed counts as silent.
+//! **Remaining risk.** A leader that has not seen cluster time advance since its process started cannot know how long the cluster was down, and trusts the nodes. If all replicas restart while most nodes' clocks are ahead, cluster time jumps ahead and stays there until real time catches up: retention periods that end before that time expire, and lifecycle rules overestimate the age of objects. Unset clocks are harmless: a node whose clock predates this program counts as silent.
 
 use crate::server::Core;
 use crate::server::cluster::LastHeartbeat;
@@ -28,13 +21,13 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const COMMIT_INTERVAL: Duration = Duration::from_secs(30);
 /// Minimum interval between commits on request: each one costs a fence in every index group.
 const REQUEST_INTERVAL: Duration = Duration::from_millis(250);
-/// While a replica watches, the time goes no faster than so many times the replica's own clock: fast enough to make up for clocks that were behind.
+/// Maximum rate of cluster time relative to the replica's own clock. Above 1, so that it can catch up after clocks were behind.
 const SPEEDUP_MAX: u32 = 2;
-/// The beginning of 2025, milliseconds since 1970: a clock that shows less was not set.
+/// The start of 2025, in Unix milliseconds. An earlier clock is considered unset.
 const EARLIEST_MS: u64 = 1_735_689_600_000;
-/// Clocks that are ahead by more than this are worth a line in the log.
+/// A warning is logged if node clocks are ahead of cluster time by more than this.
 const SKEW_WARNING_THRESHOLD: Duration = Duration::from_secs(3600);
-/// The gateways' encryption keys among the identities' documents, and what only the document of a key has that is to be deleted.
+/// The name prefix of encryption keys among the identity documents, and the field that only keys scheduled for deletion have.
 const KEY_PREFIX: &str = "key/";
 const KEY_DELETION_FIELD: &str = "\"delete_at_s\"";
 
@@ -73,7 +66,7 @@ pub(in crate::server) async fn run(core: Arc<Core>) {
             );
         }
         let command = ClusterCommand::SetTime { now_ms };
-        // An older replica would not know it.
+        // Older replicas cannot decode the command.
         if view.overview.level < CLUSTER_COMMANDS.level_of(&command) {
             continue;
         }
@@ -84,7 +77,7 @@ pub(in crate::server) async fn run(core: Arc<Core>) {
     }
 }
 
-/// Whether a bucket goes by the time, or the deletion of a key.
+/// Returns whether any bucket or scheduled key deletion depends on cluster time.
 fn is_needed(config: &Config) -> bool {
     let is_used = |setting: &str| !config.buckets_with(setting).is_empty();
     let mut keys = config
@@ -97,7 +90,7 @@ fn is_needed(config: &Config) -> bool {
         || keys.any(|(_, text)| text.contains(KEY_DELETION_FIELD))
 }
 
-/// The time that the clocks of more than half of all nodes have reached. One that was not heard of lately has reached none.
+/// Returns the time that the clocks of a majority of nodes have reached. Nodes without a recent heartbeat count as having reached no time.
 fn majority_time(
     map: &ClusterMap,
     heartbeats: &BTreeMap<NodeId, LastHeartbeat>,
@@ -116,24 +109,24 @@ fn majority_time(
     clocks.iter().rev().nth(majority - 1).copied().flatten()
 }
 
-/// How the cluster's time went while this replica ran.
+/// Tracks how cluster time has advanced since this replica started.
 #[derive(Default)]
 struct TimeTracker {
-    /// The time, and since when this replica knows it.
+    /// The latest cluster time, and when this replica learned of it.
     known: Option<(u64, Instant)>,
-    /// It was made when this replica learned of it, and is not what a log or a snapshot told of the past.
+    /// Whether the time was seen advancing live, rather than replayed from a log or snapshot.
     is_fresh: bool,
 }
 
 impl TimeTracker {
-    /// Looks at what was committed.
+    /// Records the committed cluster time.
     fn observe(&mut self, time_ms: u64, now: Instant) {
         match self.known {
             Some((known_ms, _)) if time_ms <= known_ms => {}
             Some((known_ms, since)) => {
-                // Who catches up with a log sees the time go far faster.
+                // During log replay, the time advances much faster than the limit.
                 let elapsed = now.saturating_duration_since(since) + 2 * POLL_INTERVAL.scaled();
-                // Who has watched it once goes on: one step that was heard of late, and the next in time, are no jump.
+                // The flag stays set: a commit observed late followed by one observed on time must not lift the rate limit.
                 self.is_fresh |= time_ms - known_ms <= max_advance_ms(elapsed);
                 self.known = Some((time_ms, now));
             }
@@ -141,7 +134,7 @@ impl TimeTracker {
         }
     }
 
-    /// It was committed by this replica.
+    /// Records a time that this replica has committed.
     fn set(&mut self, time_ms: u64, now: Instant) {
         (self.known, self.is_fresh) = (Some((time_ms, now)), true);
     }
@@ -153,7 +146,7 @@ impl TimeTracker {
         self.known.is_none_or(is_old)
     }
 
-    /// What the time becomes when the nodes have reached this one.
+    /// Returns the next time to commit, given the nodes' majority time, or `None` if it would not advance.
     fn next(&self, reached_ms: u64, now: Instant) -> Option<u64> {
         let (known_ms, since) = self.known?;
         let max_ms = if self.is_fresh {
@@ -165,7 +158,7 @@ impl TimeTracker {
     }
 }
 
-/// How far the time may go while so much passes here, milliseconds.
+/// Maximum advance of cluster time during `elapsed` of local time.
 fn max_advance_ms(elapsed: Duration) -> u64 {
     (elapsed * SPEEDUP_MAX).as_millis() as u64
 }
@@ -179,7 +172,7 @@ mod tests {
     use tenfour_placement::Node;
     use tenfour_types::{BucketId, Versioning};
 
-    /// Noon of some day.
+    /// Noon on an arbitrary day.
     const NOON_MS: u64 = EARLIEST_MS + 400 * DAY_MS + DAY_MS / 2;
     const DAY_MS: u64 = 86_400_000;
     const MAX_AGE: Duration = Duration::from_secs(3);
@@ -188,7 +181,7 @@ mod tests {
         Duration::from_secs(seconds)
     }
 
-    /// What nodes have reached whose clocks show these times; `None`: one that is silent.
+    /// Returns the majority time for these node clocks; `None` is a silent node.
     fn reached(clocks: &[Option<u64>]) -> Option<u64> {
         let now = Instant::now() + secs(100);
         let (mut map, mut heartbeats) = (ClusterMap::default(), BTreeMap::new());
@@ -216,14 +209,14 @@ mod tests {
     #[test]
     fn single_clock_cannot_move_cluster_time() {
         let right = Some(NOON_MS);
-        // Each told it two seconds ago.
+        // Each clock was reported two seconds ago.
         let noon = Some(NOON_MS + 2000);
         assert_eq!(reached(&[right; 5]), noon);
         for wrong in [0, 1, EARLIEST_MS, NOON_MS - DAY_MS, NOON_MS + 3650 * DAY_MS, u64::MAX] {
             assert_eq!(reached(&[right, Some(wrong), right]), noon, "{wrong}");
             assert_eq!(reached(&[right, Some(wrong), right, right, Some(wrong)]), noon, "{wrong}");
         }
-        // Of fourteen, seven are not enough.
+        // Seven of fourteen are not a majority.
         let ahead = Some(NOON_MS + DAY_MS);
         let mut clocks = [right; 14];
         clocks[..7].fill(ahead);
@@ -264,7 +257,7 @@ mod tests {
             tracker.set(time, at(30 * round));
         }
         assert_eq!(time, NOON_MS + 2 * 3_600_000, "one hour later");
-        // They are right again: the time waits for them.
+        // The clocks are corrected: cluster time stops until they catch up.
         assert_eq!(tracker.next(NOON_MS + 3_630_000, at(3630)), None);
         assert_eq!(tracker.next(NOON_MS + 7_230_000, at(7230)), Some(NOON_MS + 7_230_000));
     }
@@ -280,7 +273,7 @@ mod tests {
         }
         let ahead = NOON_MS + DAY_MS;
         assert_eq!(follower.next(ahead, at(90)), Some(NOON_MS + 60_000 + 60_000));
-        // Reads a log of which the last entry is a month old.
+        // Replay a log whose last entry is a month old.
         for round in 0..3u64 {
             started.observe(NOON_MS + 30_000 * round, at(round));
         }

@@ -1,11 +1,8 @@
-//! The groups of this replica that come from other replicas, and those that go there.
+//! Starts groups that move to this replica, and removes those that move away.
 //!
-//! **What a replica forgets.** One that goes keeps its vote of the group, and nothing else. It could come back as a voter with an empty log, and help somebody to be elected who
-//! has not heard of what it had acknowledged. So it notes an index of the group's log at which it was no member, and has no part in elections until its log has a
-//! later entry by which it is one (`Group::may_vote`).
+//! **Lost state.** A replica that leaves a group keeps only its vote. If it returned as a voter with an empty log, it could help elect a leader that lacks entries it had acknowledged. So it records a log index at which it was not a member, and takes no part in elections until its log has a later entry that makes it one (`Group::may_vote`).
 //!
-//! **When it may go.** By the word of the group's leader alone, asked while this replica takes nothing from peers: whatever it took before that as a member was
-//! sent before the question, so the leader would call it one. Nothing goes that a leader counts on.
+//! **When a group may be removed.** Only when the group's leader confirms that this replica is not a member, in response to a query sent while the replica accepts nothing from peers. Anything it accepted as a member was sent before that query, so the leader would still list it. No data that a leader relies on is ever removed.
 
 use crate::raft::Group;
 use crate::server::Core;
@@ -18,18 +15,18 @@ use tenfour_types::{LogLimiter, MetaGroupId, Scaled};
 use tokio::task::JoinSet;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// Whether groups may go is looked at so often: one that is left alone for longer stands for election, and its vote disturbs the group when it comes back.
+/// Interval between checks for departed groups. A group that is left running longer starts an election, and its vote disrupts the group if it moves back.
 const MEMBERSHIP_CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// The leader of a group says within this who its members are.
+/// Timeout for a membership query to a group's leader.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
-/// Readers of a group that has gone end soon; only exports take longer.
+/// Poll interval while waiting for a removed group's readers. Only exports take long to finish.
 const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 pub(in crate::server) async fn run(core: Arc<Core>, factory: Arc<GroupFactory>) {
     futures::join!(start_incoming_groups(&core, &factory), release_departed_groups(&core, &factory));
 }
 
-/// Begins the groups that come.
+/// Starts the groups that are moving to this replica.
 async fn start_incoming_groups(core: &Core, factory: &GroupFactory) {
     let mut log_limiter = LogLimiter::default();
     loop {
@@ -46,7 +43,7 @@ async fn start_incoming_groups(core: &Core, factory: &GroupFactory) {
     }
 }
 
-/// Lets go of the groups that have gone.
+/// Removes the groups that have moved away.
 async fn release_departed_groups(core: &Arc<Core>, factory: &Arc<GroupFactory>) {
     let metadata = Metadata::unconnected(&MetadataConfig {
         cluster: core.hello.cluster,
@@ -54,7 +51,7 @@ async fn release_departed_groups(core: &Arc<Core>, factory: &Arc<GroupFactory>) 
         peers: core.peers.values().cloned().collect(),
         deadline: QUERY_TIMEOUT,
     });
-    // What an earlier life of the process had begun to clear.
+    // Resume removals that a restart interrupted.
     let mut clearing = JoinSet::new();
     for group in core.groups.pending_cleanup() {
         clearing.spawn(remove_group(Arc::clone(core), Arc::clone(factory), group, None));
@@ -74,7 +71,7 @@ async fn release_departed_groups(core: &Arc<Core>, factory: &Arc<GroupFactory>) 
             group.id.0 > 0 && locations.is_some_and(|locations| locations.is_elsewhere(group.id, core.id))
         };
         for group in core.groups.iter().filter(is_elsewhere) {
-            // Without an answer it stays, and is asked about again.
+            // If the leader does not respond, keep the group and retry later.
             if let Ok(Some(since)) = leave(core, &metadata, &group).await {
                 let (id, core, factory) = (group.id, Arc::clone(core), Arc::clone(factory));
                 clearing.spawn(remove_group(core, factory, id, Some((group, since))));
@@ -83,7 +80,7 @@ async fn release_departed_groups(core: &Arc<Core>, factory: &Arc<GroupFactory>) 
     }
 }
 
-/// Begins a group that its leader speaks of. One that comes by a split begins with its copy instead.
+/// Starts an empty group whose leader has contacted this replica. A group created by a split starts from its copy instead.
 async fn start_group(
     core: &Core,
     factory: &GroupFactory,
@@ -100,7 +97,7 @@ async fn start_group(
     Ok(())
 }
 
-/// Lets go of a group, if its leader says that this replica is no member: as of which index of the log.
+/// Unregisters the group if its leader confirms that this replica is not a member. Returns the log index of that membership.
 async fn leave(core: &Core, metadata: &Metadata, group: &Group) -> Result<Option<u64>, MetadataError> {
     if removed_at_index(core, metadata, group.id).await?.is_none() {
         return Ok(None);
@@ -123,7 +120,7 @@ async fn removed_at_index(
     Ok(members.filter(|members| !members.contains(core.id)).map(|members| members.since))
 }
 
-/// Ends a group that has gone, and removes what there is of it.
+/// Stops a departed group and deletes its data.
 async fn remove_group(
     core: Arc<Core>,
     factory: Arc<GroupFactory>,

@@ -1,7 +1,6 @@
-//! Index groups that are on some of the replicas, and move between them.
+//! Placement of index groups on a subset of the replicas, and moves between replicas.
 //!
-//! Who votes in a group is decided by its own log. The leader of group 0 has groups moved, one at a time, and notes where they are ([`mover`]). Each replica
-//! begins a group when its leader takes it for a member, and lets go of one that it is no member of any more ([`host`]).
+//! A group's own log determines its voters. The leader of group 0 moves one group at a time and records the locations ([`mover`]). A replica starts a group when the group's leader treats it as a member, and removes a group of which it is no longer a member ([`host`]).
 
 mod host;
 mod mover;
@@ -18,7 +17,7 @@ use tenfour_metadata_client::api::cluster::INDEX_GROUPS_MAX;
 use tenfour_metadata_client::net::Kind;
 use tenfour_types::MetaGroupId;
 
-/// The answer to who asks for a group that does not run here.
+/// Returns the error for a request to a group that this replica does not host.
 pub(super) fn not_hosted(core: &Core, kind: Kind, group: u16, from_peer: bool) -> RequestError {
     if group > INDEX_GROUPS_MAX {
         return RequestError::Rejected("no such metadata group".to_owned());
@@ -32,7 +31,7 @@ pub(super) fn not_hosted(core: &Core, kind: Kind, group: u16, from_peer: bool) -
     RequestError::NotLeader(None)
 }
 
-/// A replica that has a group, and where it is, as far as this one knows. One that comes by a split has begun on some replicas before others: nobody is named then.
+/// Returns the id and address of another replica known to host the group. Returns `None` during a split, whose new group starts on some replicas before others.
 fn find_host(core: &Core, group: MetaGroupId) -> Option<(u64, String)> {
     let view = core.cluster.local_view().ok()?;
     let location = view.locations.as_ref()?.groups.get(&group)?;

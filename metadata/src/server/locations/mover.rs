@@ -1,8 +1,6 @@
-//! The leader of group 0 moves groups, and notes where they are.
+//! Moves groups between replicas and records their locations. Runs on the leader of group 0.
 //!
-//! It keeps no state that matters. Each step follows from who the members of the group are now, by the word of the group's own leader; so a new leader goes on,
-//! and nothing depends on who was lost in between. A request that comes late, or twice, changes nothing. What it remembers is which moves do not go on
-//! ([`StalledMoves`]): these it gives up, as an operator can.
+//! The mover has no essential state. Each step follows from the current membership as reported by the group's own leader, so a new leader of group 0 can resume after any failure. Late or duplicate requests have no effect. The mover only tracks stalled moves ([`StalledMoves`]), which it aborts as an operator would.
 
 use super::plan::{self, Step};
 use super::stalled::StalledMoves;
@@ -18,11 +16,11 @@ use tenfour_metadata_client::client::{GroupStatus, Metadata, MetadataConfig, Met
 use tenfour_types::{HostPort, LogLimiter, MetaGroupId, Scaled};
 
 const MOVER_POLL_INTERVAL: Duration = Duration::from_millis(300);
-/// Where groups are is asked so often, while none moves.
+/// Interval between refreshes of the group locations while no move is in progress.
 const LOCATION_SYNC_INTERVAL: Duration = Duration::from_secs(10);
-/// The leader of a group answers within this, or is asked again.
+/// Timeout for a request to a group's leader, after which it is retried.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
-/// Between two groups that move by themselves clients have the replicas for so long.
+/// Pause between automatic moves, which leaves the replicas to clients.
 const MOVE_COOLDOWN: Duration = Duration::from_secs(10);
 
 pub(in crate::server) async fn run(core: Arc<Core>) {
@@ -63,7 +61,7 @@ pub(in crate::server) async fn run(core: Arc<Core>) {
     }
 }
 
-/// Takes the next step of a move, and gives the move up when that was refused for too long.
+/// Takes the next step of a move, and aborts the move if its steps have been rejected for too long.
 async fn advance_move(
     core: &Core,
     metadata: &Metadata,
@@ -93,7 +91,7 @@ async fn take_step(
     stalled: &StalledMoves,
 ) -> Result<(), MetadataError> {
     let GroupMove { group, from, to, .. } = *current;
-    // Voters that change just now are settled by whoever changes them, or by the group's leader.
+    // A membership change in progress is completed by its requester or by the group's leader.
     let Some(members) = metadata.members_of(group).await? else { return Ok(()) };
     match plan::step(&members, current) {
         Step::Join => {
@@ -101,12 +99,12 @@ async fn take_step(
             if !stalled.is_rejected() {
                 tracing::info!(%group, from, to, "moving a metadata group");
             }
-            // A large group takes long to learn.
+            // The learner may take long to catch up with a large group.
             tokio::select! {
                 added = metadata.add_learner_to_group(group, to, address) => added?,
                 () = wait_for_change(core, current) => return Ok(()),
             }
-            // Whatever became of the group meanwhile: this change is made to the members that were looked at, or not at all.
+            // The membership may have changed meanwhile, so make the change conditional on the one read here.
             let latest = metadata.members_of(group).await?.filter(|latest| latest.learners.contains(&to));
             if let Some(latest) = latest.filter(|latest| plan::step(latest, current) == Step::Join)
                 && is_current(core, current)
@@ -129,7 +127,7 @@ fn address_of(core: &Core, replica: u64) -> Result<HostPort, MetadataError> {
     core.member(replica).and_then(|known| known.address.parse().ok()).ok_or_else(unknown)
 }
 
-/// Whether a move is still the one that is under way, and this replica's to see to.
+/// Returns whether the move is still in progress and this replica still leads group 0.
 fn is_current(core: &Core, current: &GroupMove) -> bool {
     let is_same_move = |view: Arc<ClusterView>| {
         view.locations.as_ref().and_then(|all| all.current.as_ref()) == Some(current)
@@ -143,7 +141,7 @@ async fn wait_for_change(core: &Core, current: &GroupMove) {
     }
 }
 
-/// Notes where groups are that were changed by other means: by an operator, or because a replica has lost its store.
+/// Records locations that changed without a move: by an operator, or because a replica lost its store.
 async fn sync_locations(
     core: &Core,
     metadata: &Metadata,
@@ -168,7 +166,7 @@ async fn sync_locations(
     failed
 }
 
-/// Begins to move a group to a replica that has fewer, if there is one.
+/// Starts moving a group to a less loaded replica, if there is one.
 async fn rebalance(
     core: &Core,
     metadata: &Metadata,
@@ -181,7 +179,7 @@ async fn rebalance(
         return Ok(());
     }
     let status = metadata.status().await?;
-    // Who answers, and has not only begun to learn group 0.
+    // Eligible hosts respond, and are not still catching up with group 0.
     let zero = status.group(MetaGroupId(0)).map_or(0, |zero| zero.purged_index);
     let is_ready = |groups: &[GroupStatus]| {
         groups.iter().any(|view| view.group.0 == 0 && view.applied_index >= zero && !view.voters.is_empty())
@@ -239,7 +237,7 @@ mod tests {
                 let _rejected = advance_move(core, &metadata, &current, &mut stalled, now).await;
                 minutes += 1;
             }
-            // The replica itself, which has waited for a moment only, does what is left.
+            // The replica's own mover, which has not timed out yet, completes the rollback.
             while locations(core).current.is_some() {
                 sleep(POLL_INTERVAL).await;
             }

@@ -1,4 +1,4 @@
-//! What is to be done next about where groups are.
+//! Pure planning functions for group moves.
 
 use std::collections::{BTreeMap, BTreeSet};
 use tenfour_metadata_client::api::cluster::{GroupMove, Location};
@@ -8,28 +8,27 @@ use tenfour_types::MetaGroupId;
 /// The next step of a move.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Step {
-    /// The new replica learns the group, and then votes in the place of the old one.
+    /// Add the new replica as a learner, then make it a voter in place of the old one.
     Join,
-    /// The new replica, which only learns, leaves again.
+    /// Remove the new replica, which is still a learner.
     RollBack,
-    /// It is over: the group is where it is now.
+    /// End the move and record the group's current location.
     Finish,
 }
 
-/// By who the members of the group are now, whatever was done before.
+/// Derives the next step from the current membership alone.
 pub(super) fn step(members: &Members, current: &GroupMove) -> Step {
     let GroupMove { from, to, is_cancelled, .. } = current;
     let can_continue = members.voters.contains(from) && !members.voters.contains(to);
     match (can_continue, members.learners.contains(to)) {
         (true, _) if !is_cancelled => Step::Join,
-        // The old one may have left for another reason.
+        // The old replica may have left for another reason.
         (_, true) => Step::RollBack,
         _ => Step::Finish,
     }
 }
 
-/// The next group to move, from where, and to where: from a replica with many groups to one that has fewer, as long as that makes a difference.
-/// The newest group goes first.
+/// Returns the next group to move, with its source and destination: from a replica with many groups to one with at least two fewer. Prefers the newest group.
 pub(super) fn next_move(
     groups: &BTreeMap<MetaGroupId, Location>,
     hosts: &BTreeSet<u64>,
@@ -63,7 +62,7 @@ mod tests {
     use tenfour_metadata_client::api::ClusterCommand;
     use tenfour_types::ClusterId;
 
-    /// What a leader of group 0 has asked for, which may happen long after it was replaced.
+    /// A request from a leader of group 0, which may take effect long after that leader was replaced.
     enum DelayedRequest {
         AddLearner(GroupMove),
         Change { since: u64, added: Option<u64>, removed: u64 },
@@ -90,7 +89,7 @@ mod tests {
             locations(&self.group_0).unwrap()?.current
         }
 
-        /// What a leader does that sees things as they are.
+        /// Returns the request that a leader with an up-to-date view would send.
         fn next_request(&self) -> Option<DelayedRequest> {
             let (current, members) = (self.current()?, self.members.clone());
             let GroupMove { from, to, .. } = current;
@@ -143,7 +142,7 @@ mod tests {
                     }
                 }
             }
-            // Left alone, the last leader brings it to an end.
+            // Without further faults, the last leader completes the move.
             for _ in 0..10 {
                 simulated.next_request().into_iter().for_each(|request| simulated.apply(request));
             }
@@ -167,7 +166,7 @@ mod tests {
             (members(&[1, 2, 3], &[]), Step::Join, Step::Finish),
             (members(&[1, 2, 3], &[4]), Step::Join, Step::RollBack),
             (members(&[2, 3, 4], &[]), Step::Finish, Step::Finish),
-            // An operator has put another one in the old one's place meanwhile.
+            // An operator has meanwhile replaced the old replica with another one.
             (members(&[2, 3, 5], &[4]), Step::RollBack, Step::RollBack),
             (members(&[2, 3, 5], &[]), Step::Finish, Step::Finish),
             (members(&[1, 2, 3, 4], &[]), Step::Finish, Step::Finish),

@@ -1,7 +1,6 @@
-//! Moves that do not go on.
+//! Detection of stalled group moves.
 //!
-//! A copy may take hours, and only the two replicas know how far it is. But whoever leads the group greets the new replica first, each time that it is asked to
-//! teach it, and refuses at once when that does not answer. So a move is judged by its refusals, and not by how long it takes.
+//! A copy may take hours, and only the two replicas involved know its progress. However, the group's leader contacts the new replica on every request to add it as a learner, and rejects the request immediately if the replica does not respond. So a move counts as stalled based on rejections, not on its duration.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -9,23 +8,22 @@ use tenfour_metadata_client::api::cluster::GroupMove;
 use tenfour_metadata_client::client::MetadataError;
 use tenfour_types::Scaled;
 
-/// A move is given up when every step was refused for so long.
+/// A move is aborted once all its steps have been rejected for this long.
 const ABORT_AFTER: Duration = Duration::from_secs(600);
-/// For so long after that no group moves to the same replica by itself: the leader of group 0 may reach it where the group's leader does not, and would begin
-/// the same move again.
+/// How long automatic moves avoid the destination of an aborted move. The leader of group 0 may reach it when the group's leader cannot, and would otherwise start the same move again.
 const AVOID_PERIOD: Duration = Duration::from_secs(3600);
 
-/// What the leader of group 0 has seen of them since it leads.
+/// Stalled moves seen by the leader of group 0 since its election.
 #[derive(Default)]
 pub(super) struct StalledMoves {
-    /// The move whose last steps were refused, and since when.
+    /// The move whose latest steps were rejected, and the time of the first rejection.
     rejected: Option<(GroupMove, Instant)>,
-    /// Replicas to which a move was given up, and when.
+    /// Destinations of aborted moves, with the time of the abort.
     aborted: BTreeMap<u64, Instant>,
 }
 
 impl StalledMoves {
-    /// Notes what came of a step that was taken at this time, and says whether the move is to be given up.
+    /// Records the outcome of a step taken at `now`, and returns whether to abort the move.
     pub(super) fn should_abort(
         &mut self,
         current: &GroupMove,
@@ -45,12 +43,12 @@ impl StalledMoves {
         should_abort
     }
 
-    /// Whether the last step was refused.
+    /// Returns whether the last step was rejected.
     pub(super) fn is_rejected(&self) -> bool {
         self.rejected.is_some()
     }
 
-    /// Whether groups do not move to a replica by themselves.
+    /// Returns whether automatic moves should avoid `replica`.
     pub(super) fn avoids(&self, replica: u64, now: Instant) -> bool {
         let since = self.aborted.get(&replica);
         since.is_some_and(|since| now.saturating_duration_since(*since) < AVOID_PERIOD.scaled())
@@ -90,7 +88,7 @@ mod tests {
         );
         let aborted = GroupMove { is_cancelled: true, ..move_to(4) };
         assert!(!stalled.should_abort(&aborted, &rejected(), end), "a rollback is never aborted");
-        // The same move, by command.
+        // An operator requests the same move again.
         assert!(!stalled.should_abort(&move_to(4), &rejected(), end + MINUTE));
         assert!(stalled.avoids(4, end + 59 * MINUTE) && !stalled.avoids(5, end));
         assert!(!stalled.avoids(4, end + 60 * MINUTE));
@@ -100,14 +98,14 @@ mod tests {
     fn slow_copy_is_not_aborted_while_target_responds() {
         let (mut stalled, start) = (StalledMoves::default(), Instant::now());
         for minute in 0u32..3000 {
-            // It learns, and is started again now and then.
+            // The learner is catching up, and restarts occasionally.
             let step = if minute % 9 == 0 { Err(MetadataError::OutcomeUnknown) } else { rejected() };
             assert!(
                 !stalled.should_abort(&move_to(4), &step, start + minute * MINUTE),
                 "after {minute} minutes"
             );
         }
-        // Without a leader of the group nobody knows of the new replica.
+        // While the group has no leader, the new replica's state is unknown.
         let no_leader = Err(MetadataError::Unavailable("the group has no leader".to_owned()));
         assert!(!stalled.should_abort(&move_to(4), &no_leader, start + 4000 * MINUTE));
         assert!(!stalled.should_abort(&move_to(4), &rejected(), start + 4001 * MINUTE));

@@ -1,9 +1,6 @@
-//! Snapshots for a backup: frozen by a word of the asker, and then fetched piece by piece, in bounded memory.
+//! Snapshot exports for backups: frozen on request, then fetched in chunks with bounded memory.
 //!
-//! A snapshot holds everything that was acknowledged before it was asked for: the leader freezes after a majority has confirmed it, any other replica
-//! once it has applied what the leader had by then, which who asks has found out. Of an index group it may be only what changed since
-//! an earlier one. Who asks gets the number of the last fence with it, and so can tell whether the groups that it has frozen fit
-//! each other. An export ends with its connection, by a word of who asked for it, or when nobody has asked for more in a day.
+//! A snapshot contains every write acknowledged before the request. The leader freezes its tables after a majority has confirmed its leadership; a follower does so once it has applied the index that the client obtained from the leader. An index group can also export only the changes since an earlier snapshot. The response includes the number of the last fence, so that the client can check that its snapshots of all groups are consistent. An export ends when its connection closes, when the client ends it, or after a day without requests.
 
 use crate::raft::{RequestError, Tables};
 use crate::raft_types::SnapshotStream;
@@ -19,14 +16,14 @@ use tenfour_metadata_client::net::{ExportOptions, ExportRequest, ExportStarted};
 use tenfour_types::Scaled;
 use tokio::sync::mpsc;
 
-/// Exports of one replica at a time; more are refused as busy.
+/// Maximum number of concurrent exports per replica. Further requests fail as busy.
 const EXPORTS_MAX: usize = 256;
-/// An export of which nothing was asked for so long is over: the groups of a cut are read one after the other, and a large one takes hours.
+/// Idle time after which an export expires. It is long because a backup reads its groups in sequence, and a large one takes hours.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
-/// Leadership is confirmed within this.
+/// Timeout for confirming leadership, or for catching up with the leader.
 const CONFIRM_TIMEOUT: Duration = Duration::from_millis(1500);
 
-/// The exports under way, each with the way to the task that has it.
+/// Active exports by id, each with the channel to its task.
 #[derive(Default)]
 pub(crate) struct Exports(Mutex<HashMap<u64, mpsc::Sender<Request>>>);
 
@@ -45,14 +42,14 @@ pub(in crate::server) async fn serve(request: Request) {
             }
         }
         Some(ExportRequest::End(export)) => {
-            // Its task ends when nobody can ask it any more.
+            // Dropping the sender ends the export's task.
             request.core.exports.0.lock().remove(&export);
             request.respond(&());
         }
         Some(ExportRequest::BeginAt(options)) => begin_at(request, options).await,
         Some(ExportRequest::TrimChangeLog(upto)) => {
             let tables = request.core.group(request.frame.group).map(|group| group.machine.tables());
-            // What cannot be removed now goes with the next word.
+            // Best effort: the next trim request removes whatever is left.
             tokio::task::spawn_blocking(move || {
                 if let Some(Tables::Index(store)) = tables.as_deref() {
                     let _ = store.trim_change_log(upto);
@@ -64,7 +61,7 @@ pub(in crate::server) async fn serve(request: Request) {
     }
 }
 
-/// Freezes the group, and serves what is frozen until its end.
+/// Freezes the group's tables on the leader, and serves the snapshot until the export ends.
 async fn begin(request: Request) {
     let (core, group) = (Arc::clone(&request.core), request.frame.group);
     let Some(raft_group) = core.group(group) else { return };
@@ -86,7 +83,7 @@ async fn begin(request: Request) {
     }
 }
 
-/// The same by any replica of an index group, once it is as far as the leader was.
+/// Like `begin`, but on any replica of an index group, once it has applied `options.min_applied`.
 async fn begin_at(request: Request, options: ExportOptions) {
     let (core, group) = (Arc::clone(&request.core), request.frame.group);
     let Some(raft_group) = core.group(group).filter(|_| group != 0) else {
@@ -102,7 +99,7 @@ async fn begin_at(request: Request, options: ExportOptions) {
         return request.fail(&RequestError::Busy);
     }
     let frozen = tokio::task::spawn_blocking(move || {
-        // Rows that are missing would pass for rows that are gone.
+        // Rows lost to damage would be mistaken for deleted rows.
         if let Some(reason) = machine.tables().damage() {
             return Err(TableError::Damaged(reason));
         }
@@ -128,7 +125,7 @@ async fn begin_at(request: Request, options: ExportOptions) {
     }
 }
 
-/// Says what was frozen, and gives it away piece by piece.
+/// Responds with the export's id and position, then serves its chunks.
 async fn stream_export(request: Request, (mut stream, applied, fence): (SnapshotStream, u64, u64)) {
     let core = Arc::clone(&request.core);
     let (sender, mut requests) = mpsc::channel(1);
@@ -147,7 +144,7 @@ async fn stream_export(request: Request, (mut stream, applied, fence): (Snapshot
     }
 }
 
-/// An export's entry; it goes with the task, however that ends.
+/// An entry in `Exports`, removed on drop however the task ends.
 struct Registration {
     core: Arc<Core>,
     export: u64,
@@ -198,7 +195,7 @@ mod tests {
         let link = Link::new(peers[&1], identity, ExpectedPeer::AnyReplica);
         let connection = link.dedicated_connection().await.unwrap();
         let started = Instant::now();
-        // One of which nothing was read yet, and one that is under way.
+        // Start two exports: one unread, and one partly read.
         for reads in [false, true] {
             let export: ExportStarted = loop {
                 let response = send_request(&connection, ExportRequest::Begin).await;
@@ -216,7 +213,7 @@ mod tests {
             }
         }
         assert_eq!(server.core.exports.0.lock().len(), 2);
-        // Without a word.
+        // Disconnect without sending `End`.
         drop(connection);
         let tables = server.core.group(1).unwrap().machine.tables();
         let has_readers = || matches!(&*tables, Tables::Index(store) if store.has_readers());

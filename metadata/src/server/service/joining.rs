@@ -1,6 +1,6 @@
-//! Machines that have a token and not the cluster key: each is given what it needs to join, once, and can do nothing else here.
+//! Serves machines that have a join token but not the cluster key. Such a connection permits one request, for the data needed to join.
 //!
-//! What that is, and whether the token still counts, is for the process to say that runs this replica: it has the configuration and the keys.
+//! The hosting process validates the token and builds the response, since it has the configuration and the keys.
 
 use super::error::ConnectionError;
 use crate::raft::{RequestError, enqueue_response};
@@ -15,26 +15,25 @@ use tenfour_types::Scaled;
 use tokio::net::TcpStream;
 use tokio::task::JoinError;
 
-/// A machine asks, is answered and hangs up within this.
+/// Timeout for the whole exchange: request, response and disconnect.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A machine that has proved a token of this cluster.
+/// A request from a machine that has authenticated with one of this cluster's join tokens.
 pub struct JoinRequest {
-    /// The token's id.
     pub token: u64,
-    /// What it asks for.
+    /// The request body.
     pub request: Vec<u8>,
-    /// What is known of tokens, and everything else, now.
+    /// The current cluster configuration, including the tokens.
     pub config: Arc<Config>,
 }
 
-/// Says what such a machine is given, or why it is given nothing. May block.
+/// Returns the response to a join request, or the reason for rejecting it. May block.
 pub type JoinHandler = Arc<dyn Fn(&JoinRequest) -> Result<Vec<u8>, HandOutError> + Send + Sync>;
 
 /// The reason for a denial. Its message is sent to the machine.
 pub type HandOutError = Box<dyn std::error::Error + Send + Sync>;
 
-/// Serves the one request of such a connection.
+/// Serves the single request of a connection authenticated by a join token.
 pub(super) async fn serve(
     core: &Core,
     mut stream: TcpStream,
@@ -61,7 +60,7 @@ pub(super) async fn serve(
             }
         }
         outbox.schedule_flush();
-        // Who has the answer hangs up.
+        // The client disconnects once it has the response.
         tokio::select! {
             () = outbox.run() => {}
             _ = frames.next() => {}
@@ -89,7 +88,7 @@ async fn join_payload(core: &Core, token: u64, request: Vec<u8>) -> Result<Vec<u
     let (cluster, key) = (core.hello.cluster, core.identity.key.clone());
     let metadata =
         Metadata::unconnected_with(&MetadataConfig::new(cluster, key, core.replicas()), ConfigScope::Full);
-    // This replica may not have heard yet that the token was revoked.
+    // The local view may not show yet that the token was revoked.
     let config = metadata.refresh_config().await?;
     let joiner = JoinRequest { token, request, config };
     let payload = tokio::task::spawn_blocking(move || handler(&joiner));

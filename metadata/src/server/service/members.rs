@@ -1,7 +1,6 @@
-//! Who the replicas are, and how that changes: a new one joins as a learner, and becomes a voter when it has caught up.
+//! Group membership changes. A new replica joins as a learner, and becomes a voter once it has caught up.
 //!
-//! One change at a time, asked of the group's leader, who alone knows the members of now. A learner has to be empty and new: an id is never used
-//! twice. A replica that lost its store comes as such a one, and the member that it was leaves in the same change in which it becomes a voter.
+//! Changes are made one at a time by the group's leader, which alone knows the current membership. A learner must be empty and have a new id: ids are never reused. A replica that lost its store rejoins as a new learner, and its old id is removed in the same change that makes it a voter.
 
 use crate::raft::{Group, RequestError};
 use crate::raft_types::{LogId, Replica};
@@ -18,12 +17,12 @@ use tenfour_metadata_client::net::{LinkError, Members, MembersRequest, Versioned
 use tenfour_types::{HostPort, MetaGroupId, Scaled};
 use tokio::sync::{Mutex, MutexGuard};
 
-/// An earlier change is committed within this, or the next one is refused.
+/// How long a change waits for the previous one to commit before it is rejected.
 const PENDING_CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 const PENDING_CHANGE_POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// Whoever asked for a change waits no longer, and asks again: for a replica that does not catch up, ever more requests would wait.
+/// Timeout for a membership change. Clients retry after this long, so without it requests would pile up behind a replica that never catches up.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(120);
-/// Leadership is confirmed within this.
+/// Timeout for confirming leadership.
 const CONFIRM_TIMEOUT: Duration = Duration::from_millis(1500);
 
 type ChangeError = RaftError<u64, ClientWriteError<u64, Replica>>;
@@ -35,20 +34,19 @@ fn members_of(group: &Group) -> Vec<(u64, String)> {
     members.map(|(id, replica)| (*id, replica.address.clone())).collect()
 }
 
-/// Term and index of the entry that made them members.
+/// Returns the term and index of the current membership entry.
 fn membership_log_id(group: &Group) -> (u64, u64) {
     let metrics = group.raft.metrics();
     let entry = *metrics.borrow().membership_config.log_id();
     entry.map_or((0, 0), |entry| (entry.leader_id.term, entry.index))
 }
 
-/// The voters of now; two sets while a change is under way, or when it was cut off halfway.
+/// Returns the current voters: two sets during a change, or after an interrupted one.
 fn voters_of(group: &Group) -> Vec<BTreeSet<u64>> {
     group.raft.metrics().borrow().membership_config.membership().get_joint_config().clone()
 }
 
-/// Who votes after a change. It goes on from where an earlier one leads that was cut off halfway; only who takes out the one that was to join then
-/// takes the earlier change back, and who was to leave for it stays.
+/// Returns the voters after a change. After an interrupted change, it starts from that change's new voters. The exception is removing the replica that was joining: this rolls the interrupted change back, and keeps the replica that was to be replaced.
 fn voters_after_change(
     voters: &[BTreeSet<u64>],
     added: Option<u64>,
@@ -60,7 +58,7 @@ fn voters_after_change(
     before.difference(removed).copied().chain(added).collect()
 }
 
-/// Whether this replica leads the group, and is still a member of it.
+/// Returns whether this replica leads the group and is still a member.
 fn is_leader(group: &Group) -> bool {
     group.raft.metrics().borrow().state == ServerState::Leader
 }
@@ -79,7 +77,7 @@ pub(in crate::server) async fn change(incoming: &Request) {
         }
         _ => {}
     }
-    // Who does not lead judges nothing: what it knows of the members may be long out of date.
+    // Only the leader validates changes: a follower's membership may be stale.
     let not_leader = || RequestError::NotLeader(incoming.core.leader_of(incoming.frame.group));
     if !is_leader(group) {
         return incoming.fail(&not_leader());
@@ -92,7 +90,7 @@ pub(in crate::server) async fn change(incoming: &Request) {
     }
 }
 
-/// Tells who the members are now, for sure.
+/// Responds with the current membership, read linearizably.
 pub(in crate::server) async fn confirm(incoming: &Request) {
     let Some(group) = incoming.core.group(incoming.frame.group) else { return };
     match confirmed_members(&group).await {
@@ -101,11 +99,11 @@ pub(in crate::server) async fn confirm(incoming: &Request) {
     }
 }
 
-/// The members by the word of a majority, unless they change just now; an error where this replica does not lead.
+/// Returns the membership as confirmed by a majority, or `None` during a change. Fails if this replica is not the leader.
 async fn confirmed_members(group: &Group) -> Result<Option<Members>, ()> {
     let confirmation = async {
         group.raft.ensure_linearizable().await.map_err(drop)?;
-        // The core itself says it. Its metrics may lag behind what it has sent, and whoever hears that it is no member forgets what it has taken.
+        // Ask the Raft core directly. Its metrics may lag behind what it has sent, and a replica that is reported as a non-member deletes its data.
         let known = group.raft.with_raft_state(|state| {
             let known = &state.membership_state;
             let is_committed = known.committed().log_id() == known.effective().log_id();
@@ -161,7 +159,7 @@ async fn apply_change(core: &Core, group: &Group, request: MembersRequest) -> Re
     })
 }
 
-/// The replica that answers at an address under this id, if the group may have it.
+/// Checks that the replica at `address` has this id and may join the group, and returns it.
 async fn new_member(
     core: &Core,
     group: &Group,
@@ -175,7 +173,7 @@ async fn new_member(
     Ok(learner)
 }
 
-/// openraft refuses a change while an earlier one is not committed: that of another operator, or one that a new leader has found in its log.
+/// Retries while openraft rejects the change because an earlier one is uncommitted: another operator's, or one that a new leader found in its log.
 async fn retry_while_change_pending<T, F: Future<Output = Result<T, ChangeError>>>(
     group: &Group,
     change: impl Fn() -> F,
@@ -218,7 +216,7 @@ async fn change_voters(
     replace_voters(group, added, removed).await
 }
 
-/// To be called by who has the turn.
+/// The caller must hold the membership lock.
 async fn replace_voters(
     group: &Group,
     added: Option<u64>,
@@ -228,12 +226,12 @@ async fn replace_voters(
     remove_learners(group, removed).await
 }
 
-/// Held while the voters of a group change: each change begins with those that the one before has left.
+/// Serializes a group's membership changes, so that each starts from the result of the previous one.
 async fn lock_membership<'a>(core: &'a Core, group: &Group) -> Option<MutexGuard<'a, ()>> {
     OptionFuture::from(core.membership_locks.get(usize::from(group.id.0)).map(Mutex::lock)).await
 }
 
-/// A member that never came to vote does not leave with the voters.
+/// Removes those of `removed` that are learners, which a voter change leaves in place.
 async fn remove_learners(group: &Group, mut removed: BTreeSet<u64>) -> Result<(), ChangeError> {
     removed.retain(|id| group.member(*id).is_some());
     if removed.is_empty() {
@@ -242,7 +240,7 @@ async fn remove_learners(group: &Group, mut removed: BTreeSet<u64>) -> Result<()
     change_members(group, ChangeMembers::RemoveNodes(removed)).await
 }
 
-/// What a replica becomes that takes the place of a lost one, and who is no member any more then.
+/// A new replica, and the lost members that it replaces.
 struct Replacement {
     replica: Replica,
     lost: BTreeSet<u64>,
@@ -256,41 +254,39 @@ async fn apply_replacement(
 ) -> Result<(), ChangeError> {
     add_learner(group, id, replacement.replica.clone()).await?;
     if group.member(id).is_some_and(|member| member != replacement.replica) {
-        // Another that chose the same id was first, as this one finds out by itself.
+        // Another replica claimed the same id first. The requester detects this itself.
         return Ok(());
     }
     let voters = voters_of(group);
     let is_voter = |lost: &u64| voters.iter().any(|voters| voters.contains(lost));
-    // A host of groups that only learned group 0 goes on to do so; after a restoration all become voters that come.
+    // If the lost replica was only a learner of group 0, its replacement stays one. After a restore, all joining replicas become voters.
     if !replacement.lost.is_empty() && !replacement.lost.iter().any(is_voter) && has_locations(core) {
         return remove_learners(group, replacement.lost).await;
     }
     change_voters(core, group, Some(id), replacement.lost).await
 }
 
-/// Whether groups may be on some of the replicas.
+/// Returns whether groups may be hosted on a subset of the replicas.
 fn has_locations(core: &Core) -> bool {
     core.cluster.local_view().is_ok_and(|view| view.locations.is_some())
 }
 
-/// Adds a learner and waits until it has caught up. One that is there already is only waited for: openraft would write the membership once
-/// more, and with it begin all replication of the group again, and so the snapshot that is on its way to the learner.
+/// Adds a learner and waits until it has caught up. An existing learner is not added again: openraft would rewrite the membership and restart all of the group's replication, including any snapshot transfer to the learner.
 ///
-/// openraft's own test, a lag of few entries, is passed by a learner of a young group that has nothing at all. It would become a voter that does not run the
-/// group or may not vote yet, and one more failure would leave the group without a majority. So it must also have the entry that made it a member.
+/// openraft only checks for a small lag, which even an empty learner of a young group satisfies. It would become a voter that does not run the group or cannot vote yet, and one more failure would cost the group its majority. So the learner must also have the entry that added it.
 async fn add_learner(group: &Group, id: u64, learner: Replica) -> Result<(), ChangeError> {
     let lag = group.raft.config().replication_lag_threshold;
     loop {
         if !is_leader(group) || group.member(id).as_ref() != Some(&learner) {
-            // Who does not lead says who does.
+            // On a follower, this fails with a redirect to the leader.
             retry_while_change_pending(group, || group.raft.add_learner(id, learner.clone(), false)).await?;
         }
-        // From the core, because its metrics may not show the change yet.
+        // Ask the Raft core, because its metrics may not show the change yet.
         let added = group.raft.with_raft_state(|state| *state.membership_state.effective().log_id()).await?;
         let is_done = |metrics: &RaftMetrics<u64, Replica>| {
             let Some(members) = &metrics.replication else { return true };
             let Some(matching) = members.get(&id) else {
-                // It was removed again.
+                // The learner may have been removed again.
                 return *metrics.membership_config.log_id() >= added;
             };
             let last = metrics.last_log_index.unwrap_or(0);
@@ -331,9 +327,9 @@ impl From<MemberError> for RequestError {
     }
 }
 
-/// The place that a replica under a new id takes: that of the member whose address it answers at. `None` when it has it already. Of several
-/// that lost their stores together and chose the same id, one gets it, in every group that which group 0 took in. The index groups let in nobody
-/// else, and that one also when the member that it was has left them: a replica that was taken out goes on to ask for as long as it runs.
+/// Finds the member that the replica with the new `id` replaces: the one at whose address it responds. Returns `None` if nothing is left to do.
+///
+/// If several replicas lost their stores together and chose the same id, every group accepts only the one that group 0 admitted. Index groups accept it even if its old id has already left them. They reject all others, since a removed replica keeps trying to rejoin for as long as it runs.
 async fn find_replacement(core: &Core, group: &Group, id: u64) -> Result<Option<Replacement>, MemberError> {
     let responses = greet_members(core, group, id).await;
     let is_index_group = group.id != MetaGroupId(0);
@@ -350,7 +346,7 @@ async fn find_replacement(core: &Core, group: &Group, id: u64) -> Result<Option<
         } else if (is_index_group && has_locations(core))
             || voters_of(group).iter().any(|voters| voters.contains(&id))
         {
-            // Where groups need not be on all replicas, the one that was lost had not this one.
+            // Either it is already a voter, or the lost replica did not host this group.
             Ok(None)
         } else if let Some((_, replica, _)) = itself.filter(|_| is_index_group) {
             Ok(Some(Replacement { replica: replica.clone(), lost: BTreeSet::new() }))
@@ -368,7 +364,7 @@ async fn find_replacement(core: &Core, group: &Group, id: u64) -> Result<Option<
     Ok(Some(Replacement { replica, lost }))
 }
 
-/// The members at whose addresses a replica answers under this id. Itself is asked where group 0 has it, too.
+/// Returns the members at whose addresses a replica responds with `id`. Also tries the address that group 0 has for `id`.
 async fn greet_members(core: &Core, group: &Group, id: u64) -> Vec<(u64, Replica, GreetedPeer)> {
     let membership = group.raft.metrics().borrow().membership_config.membership().clone();
     let members = membership.nodes().map(|(member, known)| (*member, known.clone()));
@@ -387,7 +383,7 @@ async fn greet(core: &Core, id: u64, address: &HostPort) -> Result<Replica, Memb
     if response.id != id {
         return Err(MemberError::WrongReplica { id, found: response.id, address: address.clone() });
     }
-    // It begins those by itself that came by splits.
+    // The replica may have fewer groups: it starts those created by splits itself.
     let known = core.cluster.local_view().map_or(0, |view| view.overview.index_groups.len());
     let (theirs, ours) = (response.greeting.index_groups, core.index_groups().count().max(known));
     if usize::from(theirs) > ours {
@@ -429,7 +425,7 @@ mod tests {
             while !is_leader(core.cluster_group()) || !is_leader(group) {
                 sleep(POLL_INTERVAL).await;
             }
-            // Replica 3 answers where the group believes another one, whose store was lost.
+            // Replica 3 responds at the address of a member whose store was lost.
             let lost = Replica { address: peers[&3].to_string(), incarnation: 1 };
             retry_while_change_pending(group, || group.raft.add_learner(2, lost.clone(), false))
                 .await
@@ -448,7 +444,7 @@ mod tests {
                 }
             };
             assert_eq!(replacement().await.lost, BTreeSet::from([2]));
-            // An operator was faster, and took the lost one out.
+            // An operator removes the lost member first.
             change_voters(core, group, None, BTreeSet::from([2])).await.unwrap();
             let replacement = replacement().await;
             assert_eq!((Some(replacement.replica), replacement.lost), (core.member(3), BTreeSet::new()));
@@ -469,7 +465,7 @@ mod tests {
         let core = &one.core;
         let (cluster, key) = (core.hello.cluster, core.identity.key.clone());
         let config = MetadataConfig::new(cluster, key, peers.values().copied().collect());
-        // The first has looked before the split.
+        // The first client fetches its list of groups before the split.
         let (metadata, other) = (Metadata::unconnected(&config), Metadata::unconnected(&config));
         let replaced = async {
             while metadata.refresh_config().await.is_err() || metadata.index_groups().is_empty() {

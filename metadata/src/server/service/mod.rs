@@ -1,7 +1,6 @@
-//! The listener and its connections: prove the key, find out who asks, hand requests on.
+//! The listener and its connections: authentication, peer roles and request dispatch.
 //!
-//! Commands and reads of the index groups go straight to their group, without a task of their own; their answers are put into
-//! the connection by whoever has them. Everything rarer runs in a task, so that nothing waits behind it.
+//! Commands and reads for index groups go directly to their group without a task, and whichever task completes them enqueues the response. Rarer requests run in tasks of their own, so that they do not block the connection.
 
 mod error;
 pub(super) mod export;
@@ -38,19 +37,19 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
-/// Most connections at once that have proved the key: every process of the cluster has one to each replica.
+/// Maximum number of authenticated connections. Every process of the cluster has one to each replica.
 const CONNECTIONS_MAX: usize = 4096;
-/// Most that have not: for one more, the one that has had the most time for it has to go.
+/// Maximum number of unauthenticated connections. A new one evicts the oldest.
 const UNAUTHENTICATED_MAX: usize = 256;
-/// A new connection proves the key within this.
+/// Time allowed for a new connection to authenticate.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Requests of one connection that run in tasks of their own; more are refused as busy.
+/// Maximum number of request tasks per connection. Further requests fail as busy.
 const TASKS_PER_CONNECTION_MAX: usize = 1024;
-/// Who watches for a change is answered after this even when there is none.
+/// A watch request returns after this long even if nothing has changed.
 const WATCH_TIMEOUT: Duration = Duration::from_secs(10);
-/// A command of group 0 waits so long for its fences.
+/// How long a group 0 command waits for its fences to be committed.
 const FENCE_TIMEOUT: Duration = Duration::from_secs(60);
-/// After a failed accept (no descriptors left) the listener rests this long.
+/// Pause after a failed accept, such as when file descriptors run out.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 
 pub(super) async fn listen(core: Arc<Core>, listener: TcpListener) {
@@ -123,7 +122,7 @@ async fn serve(
     result
 }
 
-/// A replica that lost its store is no peer, whatever its id; it may still ask as a client, and so learn of its loss.
+/// Returns the connection's role. A replica that lost its store is not a peer, whatever its id; it is treated as a client, so that it can learn of the loss.
 fn role_of(core: &Core, theirs: &Hello) -> Role {
     match theirs.role {
         Role::Replica { id, incarnation }
@@ -139,7 +138,6 @@ fn role_of(core: &Core, theirs: &Hello) -> Role {
     }
 }
 
-/// One connection.
 struct Connection {
     core: Arc<Core>,
     role: Role,
@@ -231,7 +229,7 @@ impl Connection {
         }
     }
 
-    /// At once, whatever else the process does: who is not answered is taken for gone.
+    /// Responds inline, regardless of load: a peer that gets no response considers this replica failed.
     fn group_heartbeats(&self, peer: u64, frame: &Frame) {
         match frame.decode::<Vec<GroupHeartbeat>>() {
             Some(heartbeats) => {
@@ -306,7 +304,7 @@ impl Connection {
             self.outbox
                 .enqueue(|out| Frame::write(out, id, Kind::Done, 0, &AtLevel(self.max_level, &response)));
         } else {
-            // Who may have been replaced does not know by whom. A node that does not find out is called down.
+            // A leader without a quorum may have been replaced, and cannot name its successor. The node must find the new leader, or it will be marked down.
             let failure = RequestError::NotLeader(self.core.leader_of(0).filter(|_| !leads));
             self.outbox.enqueue(|out| failure.write(out, id, 0));
         }
@@ -314,7 +312,7 @@ impl Connection {
     }
 }
 
-/// A command of group 0 is answered when its fences are committed everywhere.
+/// Commits a group 0 command, and responds once its fences are committed in all groups.
 async fn cluster_command(request: &Request) {
     let command = request.frame.decode::<ClusterEnvelope>().map(|envelope| envelope.command);
     if command.as_ref().is_some_and(|command| quota::is_exceeded_by(&request.core, command)) {
@@ -329,7 +327,7 @@ async fn cluster_command(request: &Request) {
         ) => Some(node),
         _ => None,
     };
-    // Before it is applied, so that no verdict falls between; and after, for it may have waited.
+    // Reset before the commit, so that the failure detector cannot act in between, and again afterwards, since the commit may be slow.
     reset_heartbeat(&request.core, returning);
     match request.core.cluster_group().commit_local(request.frame.body.clone()).await {
         Ok(CommandReply::Cluster(reply, fence)) => {
@@ -346,7 +344,7 @@ async fn cluster_command(request: &Request) {
     }
 }
 
-/// A node that registers, or that an operator lets in again, is not judged by when it was heard of before it went.
+/// Restarts the silence timer of a node that registers or that an operator brings back, so that its old heartbeat does not count against it.
 fn reset_heartbeat(core: &Core, node: Option<NodeId>) {
     if let Some(node) = node
         && core.is_leader(0)
@@ -369,7 +367,7 @@ fn reset_heartbeat(core: &Core, node: Option<NodeId>) {
     }
 }
 
-/// Answers when the map or the config is newer than what the asker knows. A hint: what this replica has applied.
+/// Responds when the map or the config is newer than the client's. Only a hint, based on what this replica has applied.
 async fn watch(request: &Request) {
     let Some((epoch, config)) = request.frame.decode::<(Epoch, ConfigVersion)>() else {
         return request.reject("failed to decode the watch request");
@@ -381,7 +379,7 @@ async fn watch(request: &Request) {
     request.respond(&(now.epoch, now.config));
 }
 
-/// What this replica's tables hold, and up to which entry: it need not lead.
+/// Responds with a digest of this replica's tables and their applied index. Also works on followers.
 async fn digest(request: &Request) {
     let Some(machine) = request.core.group(request.frame.group).map(|group| group.machine.clone()) else {
         return request.reject("no such metadata group");
@@ -393,7 +391,7 @@ async fn digest(request: &Request) {
     }
 }
 
-/// Whoever sends an empty request reads a status and nothing behind it; who sends `true`, how long full memtables wait as well.
+/// An empty request gets only the status, and `METRICS_REQUEST` gets the metrics. Any other body gets the status and how long each group's full memtables have waited for a flush.
 fn send_status(request: &Request) {
     let status = status(&request.core);
     if request.frame.body.is_empty() {

@@ -1,4 +1,4 @@
-//! What peers ask: entries and heartbeats, votes, whether they are followed, snapshots, and to begin a group.
+//! Requests from peer replicas: appends and heartbeats, votes, leadership checks, snapshots and group initialization.
 
 use crate::raft::{RESUME_TIMEOUT, SnapshotBegin};
 use crate::raft_types::{Replica, SnapshotStream, Vote};
@@ -14,33 +14,32 @@ use tenfour_metadata_client::net::Kind;
 use tenfour_types::Scaled;
 use tokio::sync::Mutex;
 
-/// Who sends a snapshot and adds nothing to it for so long has gone, or has found that the log is enough.
+/// Idle time after which an incoming snapshot is discarded: its sender has failed, or has switched to log replication.
 const IDLE_TIMEOUT: Duration = RESUME_TIMEOUT;
-/// Snapshots leave so much of the disk free, bytes: without room for its log the replica ends.
+/// Free disk space that snapshots must leave. The replica exits if it cannot write its log.
 const FREE_BYTES_MIN: u64 = 64 << 20;
-/// After one had no room its group takes none for so long: each is sent from its beginning.
+/// How long a group rejects snapshots after one did not fit, since every retry starts from the beginning.
 const DISK_FULL_BACKOFF: Duration = Duration::from_secs(60);
 
-/// A snapshot that is arriving.
+/// A snapshot being received.
 struct IncomingSnapshot {
     session: u64,
     begin: SnapshotBegin,
     stream: SnapshotStream,
-    /// How much has come.
+    /// Counts the bytes received so far.
     reservation: SpaceReservation,
-    /// When its sender was last heard.
+    /// Time of the sender's last request.
     last_activity: Instant,
 }
 
-/// What a snapshot that has come takes on the disk, for as long as it is there. All of them are counted together.
+/// Disk space used by one incoming snapshot. Counts toward the total of all snapshots until dropped.
 struct SpaceReservation {
     bytes: u64,
     total_bytes: Arc<AtomicU64>,
 }
 
 impl SpaceReservation {
-    /// Counts more of it. An error where the disk, which has so much free, does not hold all of them once more: the tables that they become are about as
-    /// large, and openraft ends the group when these cannot be written.
+    /// Adds `bytes`. Fails unless `free_disk` can hold all incoming snapshots a second time: the installed tables are about as large, and openraft stops the group if they cannot be written.
     fn add(&mut self, bytes: u64, free_disk: u64) -> io::Result<()> {
         self.bytes += bytes;
         let total_bytes = self.total_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes;
@@ -61,16 +60,16 @@ fn disk_full_error() -> io::Error {
     )
 }
 
-/// Shared with the thread that writes: when the connection breaks meanwhile, what it wrote still counts.
+/// Shared with the writer thread, so that a write still counts if the connection breaks during it.
 type Slot = Arc<Mutex<Option<IncomingSnapshot>>>;
 
-/// The snapshots that are arriving.
+/// The snapshots being received, for all groups.
 pub(in crate::server) struct IncomingSnapshots {
-    /// For each group the one that may be; a new one replaces it, and what comes late for an old one leaves it alone.
+    /// At most one snapshot per group. A new transfer replaces the old one, whose late requests are then rejected.
     slots: Vec<Slot>,
-    /// What all of them take on the disk, bytes.
+    /// Disk space used by all incoming snapshots.
     total_bytes: Arc<AtomicU64>,
-    /// The groups whose snapshots had no room, and when.
+    /// When each group's snapshot last failed for lack of space.
     disk_full_at: parking_lot::Mutex<BTreeMap<u16, Instant>>,
 }
 
@@ -80,20 +79,20 @@ impl IncomingSnapshots {
         Self { slots, total_bytes: Arc::default(), disk_full_at: parking_lot::Mutex::default() }
     }
 
-    /// Of a snapshot that begins: nothing yet.
+    /// Returns an empty reservation for a new snapshot.
     fn reservation(&self) -> SpaceReservation {
         SpaceReservation { bytes: 0, total_bytes: Arc::clone(&self.total_bytes) }
     }
 
-    /// Gives the disk back what was taken by snapshots that nobody sends any more.
+    /// Deletes abandoned snapshots to free their disk space.
     pub(in crate::server) fn expire(&self, now: Instant) {
-        // One that is locked is being written, or installed.
+        // A locked slot is being written or installed.
         for mut slot in self.slots.iter().filter_map(|slot| slot.try_lock().ok()) {
             let is_expired = |incoming: &mut IncomingSnapshot| {
                 now.duration_since(incoming.last_activity) > IDLE_TIMEOUT.scaled()
             };
             if let Some(expired) = slot.take_if(is_expired) {
-                // To remove a large file takes a while.
+                // Deleting a large file can block.
                 tokio::task::spawn_blocking(move || drop(expired));
             }
         }
@@ -168,7 +167,7 @@ async fn snapshot(request: &Request) -> io::Result<()> {
             let (session, _) = body.split_first_chunk::<8>().ok_or_else(unknown)?;
             let session = u64::from_le_bytes(*session);
             let appended = tokio::task::spawn_blocking(move || {
-                // What was written in part can neither be installed nor go on.
+                // Take the snapshot out, so that an error drops it: after a partial write it can be neither resumed nor installed.
                 let mut incoming =
                     slot.take_if(|incoming| incoming.session == session).ok_or_else(unknown)?;
                 incoming.reservation.add(body.len() as u64 - 8, group.free_disk_bytes())?;
@@ -192,13 +191,13 @@ async fn snapshot(request: &Request) -> io::Result<()> {
             let session: u64 = request.frame.decode().ok_or_else(unknown)?;
             let incoming = slot.as_mut().filter(|incoming| incoming.session == session);
             let incoming = incoming.ok_or_else(unknown)?;
-            // A chunk that is still on its way on the old connection comes too late.
+            // A new session id invalidates chunks still in flight on the old connection.
             (incoming.session, incoming.last_activity) = (rand::random(), Instant::now());
             request.respond(&(incoming.session, incoming.reservation.bytes));
         }
         _ => {
             let session: u64 = request.frame.decode().ok_or_else(unknown)?;
-            // What it takes is counted until it is installed.
+            // The reservation is held until the snapshot is installed.
             let arrived = slot.take_if(|incoming| incoming.session == session).ok_or_else(unknown)?;
             let snapshot = Snapshot { meta: arrived.begin.meta, snapshot: Box::new(arrived.stream) };
             let installed = group.raft.install_full_snapshot(arrived.begin.vote, snapshot).await;
@@ -208,7 +207,7 @@ async fn snapshot(request: &Request) -> io::Result<()> {
     Ok(())
 }
 
-/// A peer that begins the cluster has chosen this replica for a group's first leader.
+/// Handles a bootstrapping peer's request that this replica become a group's first leader.
 pub(in crate::server) async fn initialise(request: &Request) {
     let Some(plan) = request.frame.decode::<BTreeMap<u64, Replica>>() else {
         return request.reject("failed to decode the bootstrap plan");
@@ -238,7 +237,7 @@ mod tests {
     use tokio::sync::oneshot;
     use tokio::time::{sleep, timeout};
 
-    /// Openraft alone has a follower stand after two seconds.
+    /// With openraft's timers alone, a follower would start an election after two seconds.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn idle_group_keeps_leader_without_openraft_heartbeats() {
         let dir = tempfile::tempdir().unwrap();
@@ -267,7 +266,7 @@ mod tests {
         futures::future::join_all(servers.into_iter().map(MetadataServer::shutdown)).await;
     }
 
-    /// A core does nothing else while its log is flushed.
+    /// A Raft core is blocked while its log is flushed.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn leadership_check_bypasses_blocked_cores_and_fails_after_new_vote() {
         let dir = tempfile::tempdir().unwrap();
@@ -344,7 +343,7 @@ mod tests {
         connection.request_with_timeout(TIMEOUT, kind, 1, fill).await.unwrap()
     }
 
-    /// Begins a snapshot of group 1 and sends the first of it: the answer to that, or an error when it cannot even begin.
+    /// Starts a snapshot of group 1 and sends its first chunk. Returns the chunk's response kind, or `Err` if the transfer could not start.
     async fn send_first_chunk(connection: &Connection) -> Result<Kind, Kind> {
         let begin = SnapshotBegin { vote: Vote::new(100, 2), meta: SnapshotMeta::default() };
         let started =
@@ -367,7 +366,7 @@ mod tests {
         let link = Link::new(peers[&1], identity, ExpectedPeer::AnyReplica);
         let connection = link.dedicated_connection().await.unwrap();
         let snapshots = &server.core.incoming_snapshots;
-        // Those of other groups take more than any disk has.
+        // Simulate other groups' snapshots that exceed any disk.
         let mut others = snapshots.reservation();
         others.add(1 << 60, u64::MAX).unwrap();
         assert_eq!(send_first_chunk(&connection).await, Ok(Kind::Rejected));

@@ -1,6 +1,6 @@
-//! Below level 4, buckets and users are told in one message, all together: a cluster with more than fit could not even be told to remove some.
+//! Size limit for the configuration below level 4, where all buckets and users are sent in a single message. If they exceeded it, the cluster could not even be asked to remove any.
 //!
-//! The leader looks before it proposes a command, so replicas need not agree. What is under way meanwhile has the rest of the message.
+//! The leader checks before it proposes a command, so the check need not be deterministic across replicas. The rest of the message is headroom for commands in flight.
 
 use crate::server::Core;
 use tenfour_metadata_client::api::cluster::{BucketChange, BucketSettings, IdentityChange};
@@ -8,10 +8,10 @@ use tenfour_metadata_client::api::{ClusterCommand, Config, User};
 use tenfour_types::level::CONFIG_ENTRIES;
 use tenfour_types::limits::CONFIG_BYTES_MAX;
 
-/// The numbers of a bucket or user and the lengths of its texts, bytes.
+/// Encoded size of a bucket's or user's numeric fields and string lengths.
 const FIXED_FIELDS_BYTES: usize = 24;
 
-/// Whether there would be too many buckets and users with what a command adds.
+/// Returns whether `command` would make the configuration exceed the limit.
 pub(in crate::server) fn is_exceeded_by(core: &Core, command: &ClusterCommand) -> bool {
     let may_add = matches!(
         command,
@@ -29,7 +29,7 @@ pub(in crate::server) fn is_exceeded_by(core: &Core, command: &ClusterCommand) -
             .is_ok_and(|view| view.overview.level < CONFIG_ENTRIES && !fits(&view.config, command))
 }
 
-/// A command that adds nothing has room always: it may have been sent before, or disable a user.
+/// A command that adds nothing always fits: it may be a retry, or disable a user.
 fn fits(config: &Config, command: &ClusterCommand) -> bool {
     let mut added_bytes = 0;
     let (bucket, user) = match command {
@@ -67,7 +67,7 @@ fn fits(config: &Config, command: &ClusterCommand) -> bool {
         _ => return true,
     };
     let users = config.users.values().chain(user);
-    // Any bucket may become any user's, when its owner is removed.
+    // Assume the longest owner: any user may inherit a bucket when its owner is removed.
     let owner_bytes = users.clone().map(|user| user.access_key.len()).max().unwrap_or(0);
     let names = config.buckets.keys().chain(bucket);
     let buckets_bytes: usize =
@@ -85,7 +85,7 @@ fn settings_bytes(settings: &BucketSettings) -> usize {
     FIXED_FIELDS_BYTES + documents.map(|(name, text)| name.len() + text.len() + 8).sum::<usize>()
 }
 
-/// What a change of identities replaces or removes.
+/// Returns the size of the entries that `change` replaces or removes.
 fn replaced_bytes(config: &Config, change: &IdentityChange) -> usize {
     let known = |name: &String| config.identities.documents.get(name).map(|text| name.len() + text.len());
     let documents = change.documents.iter().filter_map(|(name, _)| known(name));
@@ -128,7 +128,7 @@ mod tests {
         }
         let name = |number| BucketName::new(&format!("bucket-{number}")).unwrap();
         let mut count = 0;
-        // Not looked at each time: that takes as long as all that is there.
+        // Check only every 100 buckets, since the check is linear in the config's size.
         while count % 100 != 0 || fits(&config, &create(&name(count))) {
             let (id, name, owner) = (BucketId(count), name(count), new_owner.clone());
             let bucket =

@@ -1,4 +1,4 @@
-//! A request that is served by a task of its own, and its answer.
+//! A request that is served in its own task, with helpers to respond to it.
 
 use crate::raft::{RequestError, enqueue_response};
 use crate::server::Core;
@@ -6,7 +6,6 @@ use serde::Serialize;
 use std::sync::Arc;
 use tenfour_metadata_client::net::{Frame, Outbox};
 
-/// A request that is served by a task.
 pub(in crate::server) struct Request {
     pub(super) core: Arc<Core>,
     outbox: Arc<Outbox>,

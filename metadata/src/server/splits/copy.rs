@@ -1,6 +1,6 @@
-//! The copy of a group's tables that becomes a new group's: a snapshot first, and then the entries of the group's log, up to the one that divides them.
+//! The copy of a parent group's tables from which a split creates the child group: a snapshot, followed by the parent's log entries up to the split entry.
 //!
-//! Invariant: the copy is the group's table as it was behind some entry, also after a crash, since it notes the last entry with its rows. Everything here blocks.
+//! Invariant: the copy equals the parent's table as of some entry, even after a crash, since the last applied entry is stored with the rows. All functions here block.
 
 use super::FREE_BYTES_MIN;
 use super::factory::{GroupFactory, remove_dir};
@@ -17,58 +17,57 @@ use std::time::{Duration, Instant};
 use tenfour_types::{MetaGroupId, Scaled};
 use thiserror::Error;
 
-/// Entries that are read, and applied, together.
+/// Number of entries read and applied per batch.
 const BATCH_ENTRIES: u64 = 64;
-/// A copy that is far behind takes entries for so long, and then it is looked whether it is still wanted, and has room.
+/// Maximum duration of one replay call, so that the caller can check for cancellation and free space while the copy is far behind.
 const REPLAY_TIME_SLICE: Duration = Duration::from_secs(1);
-/// A copy that follows is made durable after so many entries, or bytes of them, so that the group's log is let go of meanwhile.
+/// The copy is checkpointed after this many entries or bytes, so that the parent's log can be purged meanwhile.
 const CHECKPOINT_ENTRIES: u64 = 20_000;
 const CHECKPOINT_BYTES: u64 = 64 << 20;
-/// So much of a snapshot is copied in a second: clients have the rest of the disk.
+/// Rate limit for copying the snapshot, which leaves disk bandwidth to clients.
 const BYTES_PER_SECOND: u64 = 128 << 20;
-/// After so much of it the copy rests for as long as it has worked: clients have the other half of the processor.
+/// After this many bytes, the copy pauses for as long as it has worked, which leaves half of the CPU time to clients.
 const BYTES_BETWEEN_PAUSES: u64 = 1 << 20;
 
-/// Why there is no copy now.
+/// Failure to create or advance a copy.
 #[derive(Debug, Error)]
 pub(super) enum CopyError {
     #[error(transparent)]
     Table(#[from] TableError),
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// It leads no further: another copy, or another replica, has to help.
+    /// The copy cannot advance: the group needs a new copy, or a snapshot from another replica.
     #[error("the copy cannot be replayed to the group's split point")]
     Gap,
     #[error("the copy thread panicked")]
     Panicked,
 }
 
-/// How far a copy is.
+/// Replay progress of a copy.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Progress {
-    /// It has all that the group has applied.
+    /// The copy has every entry that the parent has applied.
     CaughtUp,
-    /// More is on its way to the disk.
+    /// More entries remain, or are not on disk yet.
     Behind,
-    /// It has everything up to the entry that divides the keys.
+    /// The copy has every entry up to the split entry.
     SplitReached,
 }
 
-/// The copy.
 pub(super) struct GroupCopy {
     pub(super) parent: MetaGroupId,
     pub(super) child: MetaGroupId,
     tables: Tables,
-    /// The last entry that it has.
+    /// Index of the last applied entry.
     applied: u64,
-    /// The last one that it is known to have after a power cut, too.
+    /// Index of the last entry known to survive a power loss.
     durable: u64,
-    /// Of the entries that it has taken since.
+    /// Size of the entries applied since the last checkpoint.
     bytes: u64,
 }
 
 impl GroupCopy {
-    /// What is left of one in the replica's folder.
+    /// Reopens a copy left in the data directory, if there is a usable one.
     pub(super) fn resume(
         factory: &GroupFactory,
         parent: MetaGroupId,
@@ -97,7 +96,7 @@ impl GroupCopy {
         Ok(last.filter(|_| is_expected_group).map(copy))
     }
 
-    /// Copies a group as it is now. It ends early, with an error, when `stop` is set.
+    /// Copies the parent's current state. Fails early if `stop` is set.
     pub(super) fn create(
         factory: &GroupFactory,
         machine: &StateMachine,
@@ -105,7 +104,7 @@ impl GroupCopy {
         stop: Arc<AtomicBool>,
     ) -> Result<Self, CopyError> {
         remove_dir(&tables_dir(&factory.dir, child.0))?;
-        // Told before anything is written: it is tried again and again.
+        // Check before writing anything, since a failed copy is retried indefinitely.
         let needed = dir_size(&tables_dir(&factory.dir, parent.0)) + FREE_BYTES_MIN;
         if factory.database.free_disk_bytes().map_err(TableError::Io)? < needed {
             return Err(TableError::Io(disk_full_error()).into());
@@ -124,7 +123,7 @@ impl GroupCopy {
         Ok(Self { parent, child, tables, applied, durable: applied, bytes: 0 })
     }
 
-    /// Takes what the group has applied since. `purged` tells the last entry that the group's log has let go of.
+    /// Applies the parent's newer entries. `purged` returns the last index purged from the parent's log.
     pub(super) fn replay(
         &mut self,
         machine: &StateMachine,
@@ -137,7 +136,7 @@ impl GroupCopy {
                 let split = split_at(table, self.child)?;
                 Ok((split.unwrap_or(applied), split.is_some()))
             })?;
-            // Made by a replica that had yet to hear of the division from group 0: rows may be gone that are the new group's.
+            // The copy was made after the split entry, before this replica learned of the split from group 0. The child's rows may already be deleted from it.
             if is_divided && self.applied > upto {
                 return Err(CopyError::Gap);
             }
@@ -150,7 +149,7 @@ impl GroupCopy {
             let next = self.applied + 1;
             let end = (upto + 1).min(next + BATCH_ENTRIES);
             let entries = database.read_entries(self.parent.0, next, end)?;
-            // Asked last: where a snapshot has come meanwhile, what was read may be entries that were never committed.
+            // Check after reading: if a snapshot was installed meanwhile, the entries just read may never have been committed.
             if next <= purged() {
                 return Err(CopyError::Gap);
             }
@@ -167,25 +166,25 @@ impl GroupCopy {
         }
     }
 
-    /// Makes it durable as it is.
+    /// Makes the copy's current state durable.
     pub(super) fn checkpoint(&mut self) -> Result<(), CopyError> {
         self.tables.checkpoint()?;
         (self.durable, self.bytes) = (self.applied, 0);
         Ok(())
     }
 
-    /// The entry up to which it needs the group's log no more.
+    /// Returns the index up to which the copy no longer needs the parent's log.
     pub(super) fn durable(&self) -> u64 {
         self.durable
     }
 
-    /// Whether it has taken so much since it was made durable that it is to be again.
+    /// Returns whether enough was applied since the last checkpoint to need another.
     pub(super) fn is_checkpoint_due(&self) -> bool {
         let entries = self.applied.saturating_sub(self.durable);
         entries >= CHECKPOINT_ENTRIES || self.bytes >= CHECKPOINT_BYTES
     }
 
-    /// The tables of the new group.
+    /// Turns the copy into the child group's tables.
     pub(super) fn split_off(self) -> Result<Tables, CopyError> {
         let changes = self.tables.read(|table| {
             let mut overlay = Overlay::new(table);
@@ -202,7 +201,7 @@ fn disk_full_error() -> io::Error {
     io::Error::other("not enough free disk space on the replica for a copy of the group")
 }
 
-/// What the files in a folder take, but for those that go meanwhile.
+/// Returns the total size of the files under `dir`, ignoring those deleted during the scan.
 fn dir_size(dir: &Path) -> u64 {
     let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
     let bytes = entries.map(|entry| match entry.metadata() {
@@ -213,12 +212,12 @@ fn dir_size(dir: &Path) -> u64 {
     bytes.sum()
 }
 
-/// A snapshot that is read slowly, and not at all when it is to stop or the disk fills up.
+/// A rate-limited snapshot reader that fails on cancellation or when the disk fills up.
 struct ThrottledReader {
     snapshot: Box<dyn Read + Send>,
     stop: Arc<AtomicBool>,
     database: Arc<Database>,
-    /// Since it has rested, and what was read since then.
+    /// End of the last pause. `bytes` counts what was read since then.
     busy_since: Instant,
     bytes: u64,
 }
@@ -256,7 +255,7 @@ mod tests {
         let [parent, child] = [1, 2].map(MetaGroupId);
         let open = |group: MetaGroupId| Tables::open(group.0, &database, dir.path()).unwrap();
         let machine = StateMachine::open(parent, open(parent), dir.path()).unwrap();
-        // It has taken nearly as much as it may.
+        // One byte short of the checkpoint threshold.
         let bytes = CHECKPOINT_BYTES - 1;
         let mut copy = GroupCopy { parent, child, tables: open(child), applied: 0, durable: 0, bytes };
         assert!(!copy.is_checkpoint_due());

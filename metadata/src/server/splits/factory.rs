@@ -1,4 +1,4 @@
-//! Starts Raft groups, at the start of the replica and later.
+//! Starts and removes Raft groups, both at replica startup and later.
 
 use crate::raft::{
     ClusterQueryHandler, Group, GroupConfig, GroupError, PeerLinks, RaftTiming, StateMachine, Tables,
@@ -31,7 +31,7 @@ pub(in crate::server) enum BootstrapError {
     NothingApplied,
 }
 
-/// What all groups of a replica are started with.
+/// Settings and resources shared by all groups of a replica.
 pub(in crate::server) struct GroupFactory {
     pub(in crate::server) replica: u64,
     pub(in crate::server) timing: RaftTiming,
@@ -41,7 +41,7 @@ pub(in crate::server) struct GroupFactory {
     pub(in crate::server) cluster_query_handler: ClusterQueryHandler,
     pub(in crate::server) database: Arc<Database>,
     pub(in crate::server) writer: Writer,
-    /// The replica's.
+    /// The replica's data directory.
     pub(in crate::server) dir: PathBuf,
 }
 
@@ -66,8 +66,7 @@ impl GroupFactory {
         Ok(Group::start(config).await?)
     }
 
-    /// Begins a group whose tables are whole: its log goes on behind them, in the term that wrote their last entry. Every replica that has them does the same. It has
-    /// begun when its vote is on the disk; cut off before that, it is done again.
+    /// Starts a group from complete tables. Its log continues after their last entry, in that entry's term. Every replica that has the tables does the same. The group counts as started once its vote is on disk; after an earlier crash, this step is repeated.
     pub(super) async fn start_from_tables(
         &self,
         group: MetaGroupId,
@@ -82,7 +81,7 @@ impl GroupFactory {
         self.start(group, log, machine).await
     }
 
-    /// Begins a group that learns everything from the other replicas. Who has no members never stands for election.
+    /// Starts an empty group that receives its state from the other replicas. With no membership, it never starts an election.
     pub(in crate::server) async fn start_empty(&self, group: MetaGroupId) -> Result<Group, BootstrapError> {
         let (database, dir) = (Arc::clone(&self.database), self.dir.clone());
         let empty = move |path: PathBuf| {
@@ -94,13 +93,13 @@ impl GroupFactory {
         self.start(group, log, machine).await
     }
 
-    /// Without entries; with the vote that was given in it, where the replica had the group before.
+    /// Creates an empty log, which keeps the previous vote if this replica hosted the group before.
     fn new_log(&self, group: MetaGroupId) -> Result<LogStore, StoreError> {
         let kept = self.database.load_departed(group.0)?;
         Ok(LogStore::new(group.0, Arc::clone(&self.database), self.writer.clone(), kept))
     }
 
-    /// Removes what the replica has of a group that does not run here any more, but for its vote; `since`: no member as of this index. Cut off, it is done again.
+    /// Deletes a departed group's data, except for its vote. `since` is the log index at which this replica was no longer a member. The removal is repeated if a crash interrupts it.
     pub(in crate::server) async fn remove_group(
         &self,
         group: MetaGroupId,
@@ -115,7 +114,7 @@ impl GroupFactory {
         Ok(self.writer.leave(group.0, cleaned_up).await?)
     }
 
-    /// As of which index the replica was no member of a group that it has left.
+    /// Returns the log index at which this replica was no longer a member of a departed group.
     pub(in crate::server) fn left_at(&self, group: MetaGroupId) -> Result<u64, BootstrapError> {
         let kept = self.database.load_departed(group.0)?;
         Ok(kept.departure.map_or(0, |departure| departure.since))
@@ -136,7 +135,7 @@ impl GroupFactory {
     }
 }
 
-/// Removes a folder, if it is there.
+/// Removes a directory if it exists.
 pub(super) fn remove_dir(dir: &std::path::Path) -> Result<(), TableError> {
     match std::fs::remove_dir_all(dir) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(error.into()),

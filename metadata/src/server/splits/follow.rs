@@ -1,4 +1,4 @@
-//! What every replica does in a split, whoever leads: it keeps a copy of the group, and begins the new one.
+//! Every replica's part in a split, whether or not it leads: maintaining a copy of the parent group, and starting the child group.
 
 use super::copy::{CopyError, GroupCopy, Progress};
 use super::factory::{BootstrapError, GroupFactory, remove_dir};
@@ -19,9 +19,9 @@ use tenfour_types::{LogLimiter, MetaGroupId, Scaled};
 use tokio::task::{JoinError, JoinSet, spawn_blocking};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// After something failed it is tried again after this.
+/// Delay before a retry after a failure.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// A replica says within this that it has its copy, or says it again.
+/// Timeout for reporting the copy to group 0, after which the report is retried.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(in crate::server) async fn run(core: Arc<Core>, factory: Arc<GroupFactory>) {
@@ -81,17 +81,17 @@ struct SplitFollower {
     factory: Arc<GroupFactory>,
     metadata: Metadata,
     copy: Option<GroupCopy>,
-    /// The last attempt to make one failed, as where the disk has no room.
+    /// Whether the last attempt to create a copy failed, for example because the disk is full.
     has_failed: bool,
-    /// Nothing is left of copies that are not wanted any more.
+    /// Whether all stale copies have been removed.
     is_cleaned_up: bool,
-    /// The groups into which fences are carried: those that were known when the replica started, and those that have come since.
+    /// Groups that have a fence driver: those known at startup, and those added since.
     fenced_groups: BTreeSet<MetaGroupId>,
-    /// Theirs.
+    /// Fence drivers of the groups added since startup.
     fence_drivers: JoinSet<()>,
 }
 
-/// Set when whoever waits for a thread is gone.
+/// Sets a stop flag for a blocking thread when the waiting task drops it.
 #[derive(Default)]
 struct StopOnDrop(Arc<AtomicBool>);
 
@@ -119,7 +119,7 @@ impl SplitFollower {
         }
     }
 
-    /// Tells which part of the log the copy needs.
+    /// Publishes which part of the parent's log the copy still needs.
     fn update_log_pin(&self) {
         self.core.split_log_pin.set(match &self.copy {
             Some(copy) => LogRequirement::After(copy.parent, copy.child, copy.durable()),
@@ -128,8 +128,7 @@ impl SplitFollower {
         });
     }
 
-    /// Carries fences into a group that has come later. Whoever leads group 0 does, also while it cannot begin the group itself: all changes of buckets
-    /// and users wait for that.
+    /// Starts a fence driver for a newly added group. The leader of group 0 must run it even if it cannot start the group itself, since all bucket and user changes wait for fences.
     fn spawn_fence_driver(&mut self, group: MetaGroupId) {
         if self.fenced_groups.insert(group) {
             let driver = fences::drive_new_group(Arc::clone(&self.core), group);
@@ -137,18 +136,18 @@ impl SplitFollower {
         }
     }
 
-    /// Begins a group that half of another one's keys belong to by now.
+    /// Starts a child group that has taken over half of its parent's keys.
     async fn start_child(&mut self, view: &ClusterView, child: MetaGroupId) -> Result<(), SplitError> {
         let core = Arc::clone(&self.core);
         let Some(_guard) = core.groups.lock_for_start(child.0).await else { return Ok(()) };
-        // One of the founding that this replica was not told of is learned whole.
+        // A group without a parent dates from bootstrap. If it is missing here, it is fetched in full from other replicas.
         let parent = view.config.grouping.parents.get(&child).copied();
         match parent {
             Some(parent) => self.resume_copy(parent, child).await?,
             None => self.copy = None,
         }
         let group = match self.replay().await {
-            // The group has yet to hear of it here.
+            // The local parent or its copy has not reached the split entry yet.
             Ok(Some(Progress::CaughtUp | Progress::Behind)) => return Ok(()),
             Ok(Some(Progress::SplitReached)) => {
                 let Some(copy) = self.copy.take() else { return Ok(()) };
@@ -167,9 +166,9 @@ impl SplitFollower {
         Ok(())
     }
 
-    /// Goes on with the copy that is there, if there is one.
+    /// Reopens the copy on disk, if there is one and it is not open yet.
     async fn resume_copy(&mut self, parent: MetaGroupId, child: MetaGroupId) -> Result<(), SplitError> {
-        // The number of a split that was given up is the next one's, which may be of another group.
+        // The child id of an aborted split is reused by the next split, which may have a different parent.
         if self.copy.as_ref().is_none_or(|copy| (copy.parent, copy.child) != (parent, child)) {
             let factory = Arc::clone(&self.factory);
             self.copy = None;
@@ -178,8 +177,7 @@ impl SplitFollower {
         Ok(())
     }
 
-    /// Has the copy take what has come since; `None` when there is none. After an error it is closed: tables that have failed once go on to fail, and those on the
-    /// disk say whether there still is a copy.
+    /// Replays new entries into the copy; returns `None` if there is no copy. An error closes the copy: tables that have failed once keep failing, and reopening them shows whether the copy is still usable.
     async fn replay(&mut self) -> Result<Option<Progress>, CopyError> {
         let Some(mut copy) = self.copy.take() else { return Ok(None) };
         let Some(group) = self.core.group(copy.parent.0) else { return Ok(None) };
@@ -195,10 +193,10 @@ impl SplitFollower {
         progress.map(Some)
     }
 
-    /// Copies the group that is to be split, and keeps the copy up with it.
+    /// Creates the copy of the parent group, and keeps it up to date.
     async fn maintain_copy(&mut self, split: &Split) -> Result<(), SplitError> {
         let (parent, child, core) = (split.parent, split.child, Arc::clone(&self.core));
-        // A replica that has yet to learn the group has nothing to copy.
+        // A replica that has not received the parent group yet has nothing to copy.
         let Some(group) = core.group(parent.0).filter(|group| group.member(core.id).is_some()) else {
             return Ok(());
         };
@@ -237,39 +235,39 @@ impl SplitFollower {
         }
     }
 
-    /// Makes the copy durable as it is.
+    /// Makes the copy's current state durable.
     async fn checkpoint(&mut self) -> Result<(), SplitError> {
         let Some(mut copy) = self.copy.take() else { return Ok(()) };
         self.copy = Some(run_blocking(move || copy.checkpoint().map(|()| copy)).await?);
         Ok(())
     }
 
-    /// Removes what is left of a copy that nobody has open, unless its group runs here, or is about to.
+    /// Deletes the files of a closed copy, unless its group is running or starting here.
     async fn remove(&self, child: MetaGroupId) -> Result<(), SplitError> {
         let Some(_guard) = self.core.groups.lock_for_start(child.0).await else { return Ok(()) };
         let dir = tables_dir(&self.factory.dir, child.0);
         run_blocking(move || Ok(remove_dir(&dir)?)).await
     }
 
-    /// Says whether this replica has its copy, and a durable one.
+    /// Reports to group 0 whether this replica has a durable copy.
     async fn report_copy(&self, child: MetaGroupId, has_copy: bool) -> Result<(), SplitError> {
         let command = ClusterCommand::GroupCopied { group: child, replica: self.core.id, has_copy };
         let reply = self.metadata.cluster_with_id(None, command).await?;
         Ok(reply.map(drop)?)
     }
 
-    /// Removes what is left of copies with which no group begins here any more.
+    /// Deletes copies from which no group will be started here.
     async fn remove_stale_copies(&mut self, view: &ClusterView) -> Result<(), SplitError> {
         if self.is_cleaned_up || view.splits.current.is_some() {
             return Ok(());
         }
-        // Those that went to other replicas while this one was away. They may come back, and are learned from the others then.
+        // Groups that moved to other replicas while this one was down. If they move back, they are fetched from those replicas.
         let is_stale = |group: &&MetaGroupId| !self.core.is_created_by_split(view, **group);
         let stale: Vec<MetaGroupId> = view.overview.index_groups.iter().filter(is_stale).copied().collect();
         for group in stale {
             self.remove(group).await?;
         }
-        // That of a split which was given up while the copy was being made, or while this replica was away. What it knows of group 0 may be old, so it asks.
+        // The copy of a split that was aborted during copying, or while this replica was down. The local view of group 0 may be stale, so query the leader.
         let next = MetaGroupId(view.overview.index_groups.len() as u16 + 1);
         if self.core.group(next.0).is_none() && tables_dir(&self.factory.dir, next.0).exists() {
             let response = self.metadata.cluster_query(ClusterQuery::Splits).await?;
@@ -282,7 +280,7 @@ impl SplitFollower {
         Ok(())
     }
 
-    /// Lets go of the copy for a split that was given up, or for a group that has gone to other replicas.
+    /// Drops the copy if its split was aborted or its group has moved to other replicas.
     async fn drop_copy(&mut self, view: &ClusterView) -> Result<(), SplitError> {
         let is_unwanted = |copy: &mut GroupCopy| {
             let exists = view.overview.index_groups.contains(&copy.child);
@@ -299,7 +297,7 @@ impl SplitFollower {
     }
 }
 
-/// Resolves when a group is not to be copied any more.
+/// Resolves when this split is no longer in its copying phase.
 async fn wait_until_cancelled(core: &Core, groups: (MetaGroupId, MetaGroupId)) {
     let is_requested = |view: Arc<ClusterView>| {
         let is_same_split =

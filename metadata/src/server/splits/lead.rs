@@ -1,6 +1,6 @@
-//! What is done once in a split, by whoever leads a group: what leaves is counted, the keys are divided when every voter has its copy, and afterwards both groups
-//! remove the rows of the other's keys. Whoever leads the group that is split sees to it, for the leader of group 0 need not have that group; a new leader goes on
-//! where the tables say. Groups that have grown too large are split by themselves.
+//! The leaders' part in a split: counting the usage that moves, dividing the keys once every voter has its copy, and then trimming the other group's rows from both groups.
+//!
+//! The parent group's leader coordinates, because the leader of group 0 may not host that group. A new leader resumes from the state in the tables. Groups that exceed the object limit are split automatically.
 
 use crate::server::Core;
 use crate::server::cluster::ClusterView;
@@ -20,16 +20,15 @@ use tenfour_types::level::CLUSTER_COMMANDS;
 use tenfour_types::{CommandId, ConfigVersion, LeaseId, MetaGroupId, Scaled};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// Group 0 decides within this, or is asked again.
+/// Timeout for a group 0 command, after which it is retried.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
-/// How large the groups are is looked at so often.
+/// Interval between checks of the groups' sizes.
 const SIZE_CHECK_INTERVAL: Duration = Duration::from_secs(60);
-/// Rows of one command: every replica applies it between two of clients, which takes some 10 ms. With fewer, a large group is mostly waited for.
+/// Rows per command. Applying one takes about 10 ms, during which client commands wait. With smaller batches, a large group would spend most of its split waiting for commits.
 const BATCH_ROWS: u32 = 2048;
-/// So many commands are under way together.
+/// Number of commands in flight at once.
 const PIPELINE_DEPTH: usize = 4;
-/// Nothing is divided before the group and group 0 have had their leaders for so long. After a power cut all copies may be gone that replicas had vouched for,
-/// and they say so to group 0 within this.
+/// How long the parent group and group 0 must have had their leaders before keys are divided. A power loss may destroy all reported copies, and replicas tell group 0 so within this time.
 const LEADER_TENURE_MIN: Duration = Duration::from_secs(3);
 
 pub(in crate::server) async fn run(core: Arc<Core>) {
@@ -70,13 +69,13 @@ pub(in crate::server) async fn run(core: Arc<Core>) {
             }
             None => false,
         };
-        // Clients have half of the time.
+        // Leave half of the time to clients.
         let pause = if has_worked { started.elapsed() } else { POLL_INTERVAL.scaled() };
         tokio::time::sleep(pause).await;
     }
 }
 
-/// Whether there may be more to do at once.
+/// Takes the next step of the split. Returns whether more work may be ready immediately.
 async fn advance_split(
     core: &Core,
     metadata: &Metadata,
@@ -95,7 +94,7 @@ async fn advance_split(
             let is_backfilled =
                 |table: &dyn Table| Ok(is_usage_counted(table)? && is_stripe_index_complete(table)?);
             let voters = voters_of(core, parent);
-            // The new group is as safe as this one from its first moment on.
+            // With a copy on every voter, the child is as redundant as its parent from the start.
             let all_have_copies = !voters.is_empty() && voters.is_subset(&split.copied);
             let is_due = may_divide && is_counted == Some(true) && all_have_copies;
             if is_due && check_table(core, parent, is_backfilled).await == Some(true) {
@@ -109,7 +108,7 @@ async fn advance_split(
             for group in [parent, child] {
                 let is_trimmed =
                     check_table(core, group, move |table| is_trimmed(table, since)).await == Some(true);
-                // Nobody had counted what left when both count anew.
+                // If the moving usage was not counted beforehand, both groups recount theirs.
                 let is_counted = check_table(core, group, is_usage_counted).await == Some(true);
                 is_done &= is_trimmed && is_counted;
                 let command = match (is_trimmed, is_counted) {
@@ -131,13 +130,13 @@ async fn advance_split(
     }
 }
 
-/// Who votes in a group, as this replica knows it.
+/// Returns a group's voters according to the local membership.
 fn voters_of(core: &Core, group: MetaGroupId) -> BTreeSet<u64> {
     let Some(group) = core.group(group.0) else { return BTreeSet::new() };
     group.raft.metrics().borrow().membership_config.membership().voter_ids().collect()
 }
 
-/// What this replica's table of a group says, which may be behind.
+/// Evaluates `read` on the group's local table, which may lag.
 async fn check_table(
     core: &Core,
     group: MetaGroupId,
@@ -147,8 +146,7 @@ async fn check_table(
     tokio::task::spawn_blocking(move || machine.read(|table, _| read(table))).await.ok()?.ok()
 }
 
-/// Several commands for the next rows, whose log entries are flushed together: one by one a large group would mostly wait for disks. Behind the last row they
-/// do nothing.
+/// Commits several copies of a batch command at once, so that their log entries share a flush; otherwise a large group would mostly wait for disks. Commands past the last row do nothing.
 async fn commit(core: &Core, group: MetaGroupId, command: IndexCommand) -> bool {
     let id = CommandId { lease: LeaseId(0), sequence: 0 };
     let envelope = postcard::to_stdvec(&Envelope { id, config: ConfigVersion(u64::MAX), command });
@@ -158,18 +156,18 @@ async fn commit(core: &Core, group: MetaGroupId, command: IndexCommand) -> bool 
     join_all(commits).await.iter().any(Result::is_ok)
 }
 
-/// Has group 0 decide, whoever leads that: what got lost is sent again when it is found not to have happened.
+/// Sends a command to the leader of group 0. Errors are ignored: a later pass resends a command that did not take effect.
 async fn commit_cluster_command(metadata: &Metadata, command: ClusterCommand) {
     let _ = metadata.cluster_with_id(None, command).await;
 }
 
-/// Begins to split the group with the most objects of those that this replica leads, if these are too many.
+/// Starts splitting the largest group that this replica leads, if it exceeds the object limit.
 async fn split_largest(core: &Core, metadata: &Metadata, view: &ClusterView) {
     let Some(objects_max) = view.splits.objects_max else { return };
     if view.overview.index_groups.len() >= usize::from(INDEX_GROUPS_MAX) {
         return;
     }
-    // Processes of earlier versions cannot find what has moved.
+    // Older processes cannot locate keys that a split has moved.
     let needed = CLUSTER_COMMANDS.level_of(&ClusterCommand::SplitGroup { group: MetaGroupId(1) });
     if check_table(core, MetaGroupId(0), move |table| Ok(cluster_level(table)? >= needed)).await != Some(true)
     {

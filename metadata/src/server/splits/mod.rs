@@ -1,8 +1,6 @@
-//! Splits of index groups, as a replica takes part in them.
+//! A replica's part in splitting an index group.
 //!
-//! Every replica copies the group that is split, and has the copy take what the group commits ([`copy`]). When the fence that divides the keys has come,
-//! the copy is the new group ([`follow`]): the same on every replica, at the same entry, so that each begins it by itself. A replica that has no copy begins
-//! it empty, and learns it from the others. What has to be done once, the leaders do ([`lead`]).
+//! Every replica copies the parent group, and replays the parent's commits into the copy ([`copy`]). At the fence that divides the keys, the copy becomes the child group ([`follow`]). It is identical on every replica and ends at the same entry, so each starts the child independently. A replica without a copy starts the child empty and fetches it from the others. Steps that must happen only once are taken by the leaders ([`lead`]).
 
 mod copy;
 mod factory;
@@ -19,22 +17,22 @@ use parking_lot::Mutex;
 use tenfour_metadata_client::api::cluster::SplitPhase;
 use tenfour_types::MetaGroupId;
 
-/// A copy is made and kept only while the replica's disk has so much left, bytes.
+/// Free disk space required to create and keep a copy.
 const FREE_BYTES_MIN: u64 = 512 << 20;
 
-/// How much of a group's log the copy of its tables needs.
+/// The part of the parent's log that the copy needs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 enum LogRequirement {
-    /// All that there is: a copy is being made, or nobody has looked yet whether there is one.
+    /// The entire log: a copy is being created, or the disk has not been checked for one yet.
     #[default]
     All,
-    /// What comes behind the entry up to which the copy of this group, for that one, is on the disk.
+    /// The entries after the copy's last checkpoint. The fields are parent, child and checkpoint index.
     After(MetaGroupId, MetaGroupId, u64),
-    /// None: there is no copy, and could be none. The next attempt begins with the group as it is then.
+    /// No entries: creating the copy failed. The next attempt starts from a new snapshot.
     Nothing,
 }
 
-/// That of this replica.
+/// This replica's current `LogRequirement`.
 #[derive(Default)]
 pub(super) struct SplitLogPin(Mutex<LogRequirement>);
 
@@ -43,7 +41,7 @@ impl SplitLogPin {
         *self.0.lock() = needed;
     }
 
-    /// The entry behind which the log of `parent` has to stay.
+    /// Returns the index after which the log of `parent` must be retained.
     fn pinned_after(&self, parent: MetaGroupId, child: MetaGroupId) -> Option<u64> {
         match *self.0.lock() {
             LogRequirement::Nothing => None,
@@ -55,8 +53,7 @@ impl SplitLogPin {
     }
 }
 
-/// The entry behind which a group's log has to stay, if there is one: the copy of its tables needs it until the new group has begun here. While others
-/// count on the copy that is so however full the disk is; a replica takes its word back first.
+/// Returns the index after which a group's log must be retained for a split's copy, if any. The pin lasts until the child has started here. While others rely on the copy, it holds however full the disk is: the replica must first withdraw its report.
 pub(super) fn pinned_log_index(core: &Core, group: &Group, free_disk_bytes: u64) -> Option<u64> {
     if group.id.0 == 0 {
         return None;

@@ -1,8 +1,6 @@
-//! How a cluster begins.
+//! Cluster bootstrap.
 //!
-//! A new cluster is begun by one replica that is told to, after *all* its peers have answered that they know of none: a peer
-//! that does not answer might. And it is begun once (`bootstrap_marker`). The members' incarnations are part of the first entry of every group, so
-//! a replica whose store is lost later can never be taken for the member that it was. The first leaders are spread over the replicas.
+//! One replica, configured to do so, bootstraps a new cluster after *all* its peers have confirmed that they know of none: an unreachable peer might. This happens only once (`bootstrap_marker`). The first entry of every group includes the members' incarnations, so a replica that later loses its store is never mistaken for its former self. Initial leaders are spread across the replicas.
 
 use crate::raft::InvalidAddress;
 use crate::raft_types::Replica;
@@ -20,12 +18,12 @@ use tenfour_metadata_client::net::{Kind, LinkError};
 use tenfour_types::{CommandId, LeaseId, Level, Scaled};
 use tokio::task::JoinSet;
 
-/// All peers of a new cluster answer within this, or it is not begun.
+/// Bootstrap fails unless all peers respond within this time.
 const GATHER_TIMEOUT: Duration = Duration::from_secs(30);
-/// The first command of a new cluster is decided within this, or sent again.
+/// Timeout for a new cluster's first command, after which it is resent.
 const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// After the groups have started: begins the cluster if told to, and refuses to run where the id is another's.
+/// Runs after the groups have started. Bootstraps the cluster if configured, and fails if the replica's id belongs to another incarnation.
 pub(in crate::server) async fn run(
     core: &Arc<Core>,
     config: &MetadataServerConfig,
@@ -37,7 +35,7 @@ pub(in crate::server) async fn run(
         return Ok(());
     }
     if is_bootstrapped {
-        // A bootstrap that was cut off goes on where it was; on a cluster that runs it changes nothing.
+        // Resume an interrupted bootstrap. This has no effect on a running cluster.
         if config.bootstrap && core.cluster.local_view()?.overview.cluster.is_none() {
             bootstrap_marker::require_root_user(config)?;
             spawn_bootstrap(core, config, tasks);
@@ -46,7 +44,7 @@ pub(in crate::server) async fn run(
     }
     if bootstrap_marker::has_marker(config) {
         let outcome = bootstrap_marker::resolve_empty_store(core, config, policy).await?;
-        // Another cluster of that id, which this replica was to begin, is refused below.
+        // If this replica is configured to bootstrap but the cluster exists without it, that is rejected below.
         if outcome == EmptyStoreOutcome::Member || !config.bootstrap {
             return Ok(());
         }
@@ -60,7 +58,7 @@ pub(in crate::server) async fn run(
     Ok(())
 }
 
-/// The members as group 0's first entry names them: Raft tells of none until it has read that.
+/// Returns the members in group 0's first entry, waiting until Raft has loaded it.
 async fn initial_members(core: &Core) -> BTreeMap<u64, Replica> {
     let mut metrics = core.cluster_group().raft.metrics();
     let is_read = metrics.wait_for(|now| now.membership_config.membership().nodes().next().is_some());
@@ -68,7 +66,7 @@ async fn initial_members(core: &Core) -> BTreeMap<u64, Replica> {
     metrics.membership_config.membership().nodes().map(|(id, replica)| (*id, replica.clone())).collect()
 }
 
-/// Asks every peer; all have to answer, and none may know of a cluster.
+/// Greets every peer. All must respond, and none may belong to a cluster.
 async fn gather_peers(
     core: &Core,
     config: &MetadataServerConfig,
@@ -82,7 +80,7 @@ async fn gather_peers(
         }
         let (incarnation, greeting) = loop {
             match greet(&core.identity, address).await {
-                // In a cluster that has begun, a replica that joined again has another id.
+                // In an existing cluster, a replica that has rejoined has a different id.
                 Ok(response) if response.id == id || response.greeting.is_bootstrapped => {
                     break (response.incarnation, response.greeting);
                 }
@@ -118,7 +116,7 @@ async fn gather_peers(
     Ok(plan)
 }
 
-/// Begins what is left to begin: the index groups, each on another replica, and the cluster's first command.
+/// Spawns the rest of the bootstrap: initializing the index groups on different replicas, and committing the cluster's first command.
 fn spawn_bootstrap(core: &Arc<Core>, config: &MetadataServerConfig, tasks: &mut JoinSet<()>) {
     let command = ClusterCommand::Bootstrap {
         cluster: config.cluster,
@@ -183,13 +181,13 @@ async fn finish_bootstrap(
         peers: core.peers.values().cloned().collect(),
         deadline: BOOTSTRAP_TIMEOUT,
     });
-    // Before the cluster is there, so that nobody finds it at an older level than it can have.
+    // Raise the level first, so that no client sees the new cluster at an unnecessarily old level.
     let level = levels::lowest_level(core, plan).await.ok_or(BootstrapError::ReplicaUnreachable)?;
     if level > Level::FIRST {
         let raised = metadata.cluster_with_id(None, ClusterCommand::RaiseLevel { level }).await;
         raised??;
     }
-    // The same id from every attempt: it happens once.
+    // Every attempt uses the same command id, so it is applied only once.
     let id = CommandId { lease: LeaseId(0), sequence: 0 };
     match metadata.cluster_with_id(Some(id), command.clone()).await {
         Ok(Ok(_)) => Ok(()),

@@ -1,9 +1,6 @@
-//! Whether the cluster was founded before: noted outside its replicas' stores, which may all be lost at once.
+//! Bootstrap markers: files that record that the cluster was bootstrapped. They are outside the replicas' stores, which may all be lost at once.
 //!
-//! Disks that were not mounted look like new ones, and then no replica is left that knows of a cluster. So each replica that belongs to one leaves
-//! notes in places of its own (the process names one beside the folder and one beside its configuration, since either may be read-only, or on the
-//! disk that is missing), and founds no other one of that id while a note is there: `bootstrap` counts once, whichever replica is told it, and
-//! also when nobody takes it out.
+//! Unmounted disks look like new ones, in which case no replica knows of the cluster. So each member writes markers to separate locations, and never bootstraps a cluster with that id while one exists. The process configures one next to the data directory and one next to its configuration file, since either may be read-only or on the missing disk. Thus `bootstrap` takes effect once, whichever replica has it, even if it is left in the configuration.
 
 use crate::server::start::error::StartError;
 use crate::server::start::lost_store::{EmptyStorePolicy, PeerVerdict, query_peers};
@@ -16,12 +13,12 @@ use std::time::Duration;
 use tenfour_types::{ClusterId, REPEAT_INTERVAL, Scaled};
 use tokio::time::timeout;
 
-/// Once one replica has said that it knows of a cluster, the others say what they know within this.
+/// How long to wait for the remaining replicas once one has reported an existing cluster.
 const PEERS_TIMEOUT: Duration = Duration::from_millis(1500);
-/// When all replicas are there and have nothing, one that may found the cluster again does so within this.
+/// When all replicas respond and are empty, how long to wait for one of them to bootstrap the cluster again.
 const REBOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Leaves the notes, wherever they can be left, once this replica belongs to a cluster.
+/// Writes the markers to all writable locations once this replica belongs to a cluster.
 pub(in crate::server) async fn write_when_bootstrapped(core: Arc<Core>, config: MetadataServerConfig) {
     let mut applied = core.cluster_group().machine.applied();
     while !core.cluster.local_view().is_ok_and(|view| view.overview.cluster.is_some()) {
@@ -53,22 +50,21 @@ fn write_markers(paths: &[PathBuf], cluster: ClusterId) {
     }
 }
 
-/// Whether something says that this cluster was founded.
+/// Returns whether any marker indicates that this cluster was bootstrapped.
 pub(in crate::server) fn has_marker(config: &MetadataServerConfig) -> bool {
     !markers(config).is_empty()
 }
 
-/// What an empty store is in a cluster that was founded before, where it was not lost.
+/// The explanation for an empty store that was not lost, in an already bootstrapped cluster.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(in crate::server) enum EmptyStoreOutcome {
-    /// The cluster has begun with this replica: just now.
+    /// The cluster has just been bootstrapped with this replica as a member.
     Member,
-    /// There is a cluster, and this replica has yet to be added to it.
+    /// The cluster exists, and this replica has not been added yet.
     NotMember,
 }
 
-/// Finds out what became of the store of a replica whose folder is empty although a note says that the cluster was founded: that of a new replica on a
-/// machine that had another, a lost one, or one of a cluster that all have lost. Until a peer says so it does not serve, for as long as that takes.
+/// Determines why the data directory is empty although a marker exists: this is a new replica on a reused machine, its store was lost, or all replicas' stores were lost. Waits indefinitely for the peers, and does not serve meanwhile.
 pub(in crate::server) async fn resolve_empty_store(
     core: &Core,
     config: &MetadataServerConfig,
@@ -100,7 +96,7 @@ pub(in crate::server) async fn resolve_empty_store(
             Ok(EmptyStoreOutcome::NotMember)
         }
         PeerVerdict::NoCluster => {
-            // Where its notes were removed, another one founds the cluster again, and this one with it.
+            // Another replica whose markers were removed may bootstrap the cluster again, including this one.
             let max_wait = if config.bootstrap { Duration::ZERO } else { REBOOTSTRAP_TIMEOUT.scaled() };
             let is_bootstrapped_again = timeout(max_wait, wait_until_member(core)).await.is_ok();
             if is_bootstrapped_again {
@@ -112,7 +108,7 @@ pub(in crate::server) async fn resolve_empty_store(
     }
 }
 
-/// Resolves when this replica is a member of the cluster.
+/// Resolves once this replica is a member of the cluster.
 async fn wait_until_member(core: &Core) {
     let mut metrics = core.cluster_group().raft.metrics();
     let is_member = metrics.wait_for(|now| now.membership_config.membership().get_node(&core.id).is_some());
@@ -121,19 +117,18 @@ async fn wait_until_member(core: &Core) {
     }
 }
 
-/// Refuses to found a cluster without a root user: it would never get one. One that is noted was founded with its own, whatever this replica
-/// has read of that.
+/// Rejects a bootstrap without a root user, since the cluster could never get one. If a marker exists, the cluster already has its root user, even if this replica has not applied that entry.
 pub(in crate::server) fn require_root_user(config: &MetadataServerConfig) -> Result<(), StartError> {
     let is_missing = config.root_user.is_none() && markers(config).is_empty();
     if is_missing { Err(StartError::NoRootUser) } else { Ok(()) }
 }
 
-/// What may say that this cluster was founded.
+/// Returns the paths that may hold a marker for this cluster.
 fn markers(config: &MetadataServerConfig) -> Vec<PathBuf> {
     config.bootstrap_markers.iter().filter(|path| may_be_marker(path, config.cluster)).cloned().collect()
 }
 
-/// Whether the note is there. What cannot be read may be one, and so may what was cut off while it was written.
+/// Returns whether `path` may be a marker. Unreadable and partially written files count as markers.
 fn may_be_marker(path: &Path, cluster: ClusterId) -> bool {
     match fs::read(path) {
         Ok(text) => marker_text(cluster).as_bytes().starts_with(&text),

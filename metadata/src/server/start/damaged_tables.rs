@@ -1,8 +1,6 @@
-//! Tables of an index group that the disk does not give back as they were written: they are taken from the other replicas.
+//! Replaces an index group's corrupt tables with a copy from the other replicas.
 //!
-//! A replica that finds such a table goes on while the others have no majority without it: most of what it holds can be read. When they have one, it
-//! stops, so that others lead, and takes the group's tables from its leader before it starts again. Its votes and its log are whole, so it stays who it
-//! is. Whatever the leader gives is committed, and no older than what this replica has let go of its log.
+//! A replica that detects corruption keeps running while the others have no majority without it, since most of its data is still readable. Once they have one, it stops so that others take over, and fetches the group's tables from the leader at its next start. Its votes and log are intact, so it keeps its identity. The leader's copy contains only committed state, and is no older than this replica's last purged log entry.
 
 use crate::raft::tables_dir;
 use crate::raft_types::SnapshotStream;
@@ -20,17 +18,17 @@ use tenfour_rdma::ClusterKey;
 use tenfour_types::{ClusterId, HostPort, LogLimiter, MetaGroupId, Scaled};
 use tokio::sync::mpsc;
 
-/// The others have a leader within this, or the replica starts with what it has.
+/// How long to wait for the others to have a leader before starting with the damaged tables.
 const PEERS_TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
-/// Pause between two looks at the others, at most: of several whose tables are damaged one goes first.
+/// Maximum random pause between quorum checks, so that replicas with damaged tables stop one at a time.
 const POLL_INTERVAL_MAX: Duration = Duration::from_secs(10);
-/// The same after a start at which the others did not help: they may have started for the same reason, or the disk is full.
+/// Maximum random pause after a start that failed to fetch the tables: the others may have restarted for the same reason, or the disk may be full.
 const RESTART_DELAY_MAX: Duration = Duration::from_secs(300);
-/// Pieces of a snapshot that wait to be installed.
+/// Maximum number of snapshot chunks queued for installation.
 const QUEUED_CHUNKS_MAX: usize = 2;
 
-/// Ends this replica as soon as the others can do without it, when tables of it turn out to be damaged.
+/// Watches for damaged tables, and then stops this replica as soon as the others have a majority without it.
 pub(in crate::server) async fn run(core: Arc<Core>) {
     let pause = |max| tokio::time::sleep(rand::random_range(Duration::ZERO..max).scaled());
     let mut log_limiter = LogLimiter::default();
@@ -62,12 +60,12 @@ pub(in crate::server) async fn run(core: Arc<Core>) {
     }
 }
 
-/// A group whose tables are damaged, and what was found.
+/// Returns the first group with damaged tables, and a description of the damage.
 fn first_damaged_group(core: &Core) -> Option<(MetaGroupId, String)> {
     core.groups.iter().find_map(|group| Some((group.id, group.machine.tables().damage()?)))
 }
 
-/// Why this replica cannot go on, with the cause where damaged tables may be it.
+/// Adds any table damage to a fatal error's `reason`, as a possible cause.
 pub(in crate::server) fn explain_failure(core: &Core, reason: String) -> String {
     let Some((group, damage)) = first_damaged_group(core) else { return reason };
     let help = match core.peers.len() {
@@ -77,7 +75,7 @@ pub(in crate::server) fn explain_failure(core: &Core, reason: String) -> String 
     format!("the tables of metadata group {group} are damaged ({damage}). {help}. {reason}")
 }
 
-/// Takes the tables of a group from whoever leads it, in the place of those that are in the replica's folder.
+/// Replaces a group's local tables with a copy from its leader.
 pub(in crate::server) async fn fetch_from_peers(
     config: &MetadataServerConfig,
     group: MetaGroupId,
@@ -87,7 +85,7 @@ pub(in crate::server) async fn fetch_from_peers(
         .ok_or_else(|| unavailable(&"the cluster has no other replica"))?;
     let deadline = Instant::now() + PEERS_TIMEOUT.scaled();
     loop {
-        // Who answers also says where the others are now.
+        // The status response also updates the replicas' addresses.
         let frozen = match metadata.status().await {
             Ok(_) => metadata.export(group).await,
             Err(error) => Err(error),
@@ -100,7 +98,7 @@ pub(in crate::server) async fn fetch_from_peers(
     }
 }
 
-/// `None` when there are none.
+/// Returns a client for `peers`, or `None` if there are none.
 fn peers_client(cluster: ClusterId, key: &ClusterKey, peers: Vec<HostPort>) -> Option<Metadata> {
     let config = MetadataConfig::new(cluster, key.clone(), peers);
     (!config.peers.is_empty()).then(|| Metadata::unconnected(&config))
@@ -117,7 +115,7 @@ async fn install(config: &MetadataServerConfig, mut export: Export) -> Result<()
     while let Some(chunk) = export.next().await.transpose() {
         let has_failed = chunk.is_err();
         let chunk = chunk.map(Bytes::from).map_err(|error| io::Error::other(error.to_string()));
-        // Who installs them says why it takes no more.
+        // If the channel is closed, the installer's result has the reason.
         if sender.send(chunk).await.is_err() || has_failed {
             break;
         }
@@ -148,7 +146,7 @@ mod tests {
         server.shutdown().await;
         let tables = dir.path().join("1/group-1");
         FjallStore::replace(&tables, &mut &snapshot[..]).unwrap();
-        // Small rows, as each command reads them.
+        // Corrupt the keyspace of small state rows, which every command reads.
         let state = tables.join("gen-2/keyspaces/2/tables");
         let file = std::fs::read_dir(&state).unwrap().next().unwrap().unwrap().path();
         let mut bytes = std::fs::read(&file).unwrap();
@@ -160,7 +158,7 @@ mod tests {
             let read = server.core.group(1).unwrap().machine.digest();
             assert!(read.is_err(), "{read:?}");
             assert!(super::first_damaged_group(&server.core).is_some());
-            // It goes on with what can be read, until it has to write to the table.
+            // The replica serves what is readable until it must write to the table.
             let ended = timeout(3 * super::MONITOR_INTERVAL, server.fatal()).await;
             let reason =
                 ended.unwrap_or_else(|_| super::explain_failure(&server.core, "it ended".to_owned()));

@@ -1,4 +1,4 @@
-//! A replica's folder, as its start finds it: whose it is, the log, the tables, and whether they fit each other.
+//! Opens a replica's data directory at startup: checks its identity, opens the log and tables, and verifies that they are consistent.
 
 use crate::raft::{StateMachine, Tables, tables_dir};
 use crate::raft_types::LogId;
@@ -10,28 +10,27 @@ use std::path::Path;
 use std::sync::Arc;
 use tenfour_types::MetaGroupId;
 
-/// A replica's folder, open.
 pub(in crate::server) struct ReplicaDirectory {
     pub(in crate::server) identity: Identity,
     pub(in crate::server) database: Arc<Database>,
     pub(in crate::server) writer: Writer,
-    /// Those of the founding, and those that have come by splits and begun here.
+    /// The groups created at bootstrap, and those created by splits and started here.
     pub(in crate::server) groups: Vec<OpenGroup>,
-    /// Those that it has no more.
+    /// The groups that have moved off this replica.
     pub(in crate::server) departed: BTreeSet<u16>,
 }
 
-/// The log and the tables of a group.
+/// A group's log and tables.
 pub(in crate::server) struct OpenGroup {
     pub(in crate::server) group: MetaGroupId,
     pub(in crate::server) log: LogStore,
     pub(in crate::server) machine: StateMachine,
-    /// The last entry that was applied to the tables.
+    /// The last entry applied to the tables.
     pub(in crate::server) applied: Option<LogId>,
 }
 
 impl ReplicaDirectory {
-    /// `damaged_kept`: the groups whose tables are taken although they are damaged. Blocks.
+    /// Opens the directory, accepting damaged tables for the groups in `tolerated_damage`. Blocks.
     pub(in crate::server) fn open(
         dir: &Path,
         expected: Identity,
@@ -54,11 +53,11 @@ impl ReplicaDirectory {
         let mut loaded = database.load()?;
         let writer = Writer::start(Arc::clone(&database))?;
         let mut groups = Vec::new();
-        // One that came by a split has begun once it has a vote.
+        // A group created by a split counts as started once it has a vote.
         let has_started = |group: &&u16| loaded.get(*group).is_some_and(|found| found.vote.is_some());
         let split_groups = loaded.keys().filter(|group| **group > identity.index_groups).filter(has_started);
         let numbers: Vec<u16> = (0..=identity.index_groups).chain(split_groups.copied()).collect();
-        // One that has come back has tables again, or a log: it may have acknowledged what is in that, whatever became of the tables.
+        // A group that has moved back has tables or a log again. It may have acknowledged entries in that log, even if the tables are missing.
         let has_left = |group: &u16| {
             let Some(found) = loaded.get(group) else { return false };
             let is_empty = || {
@@ -90,7 +89,7 @@ impl ReplicaDirectory {
     }
 }
 
-/// The tables of a group, on which its log goes on, and the last entry that was applied to them. Blocks.
+/// Opens a group's tables, checks that the log continues from them, and returns them with their last applied entry. Blocks.
 fn open_tables(
     group: MetaGroupId,
     database: &Arc<Database>,

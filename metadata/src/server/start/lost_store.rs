@@ -1,4 +1,4 @@
-//! How a replica whose store is empty finds out whether it had one: the other replicas know.
+//! Determines whether a replica's empty store is new or lost, by querying the other replicas.
 
 use crate::server::Core;
 use crate::server::greeting::{GREET_TIMEOUT, wait_for_greeting};
@@ -10,19 +10,18 @@ use std::time::Duration;
 use tenfour_types::Scaled;
 use tokio::task::JoinSet;
 
-/// What an empty store means in a cluster that has begun.
+/// How to interpret an empty store in an existing cluster.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum EmptyStorePolicy {
-    /// A loss, when the id is a member's; else a new replica, which an operator adds.
+    /// Lost if the id is a member's; otherwise a new replica, which an operator must add.
     LostIfMember,
-    /// A loss: whoever has the place was there before.
+    /// Always lost: the replica is assumed to have been a member.
     AlwaysLost,
-    /// The loss is known, and this is the new replica.
+    /// The loss is already known, and this is the replacement replica.
     Replacement,
 }
 
-/// An empty folder under an id that is a member's has lost its store. Who cannot be asked within the time will refuse this
-/// replica's incarnation anyway; asking goes on until one peer has answered.
+/// Fails if the empty directory has a member's id. If the peers do not respond in time, startup proceeds and the check continues in the background; they would reject this incarnation anyway.
 pub(super) async fn check_for_lost_store(
     core: &Arc<Core>,
     policy: EmptyStorePolicy,
@@ -49,7 +48,7 @@ async fn retry_lost_store_check(core: Arc<Core>, policy: EmptyStorePolicy) {
     }
 }
 
-/// Whether a peer knows this id in another life; `None` when nobody can say for now. A replica that has been let in knows better than any peer.
+/// Returns whether a peer knows this id with another incarnation, or `None` if that cannot be determined yet. The local membership, once it includes this replica, overrides the peers.
 pub(super) async fn was_store_lost(core: &Core, policy: EmptyStorePolicy) -> Option<bool> {
     if core.member(core.id).is_some() {
         return Some(false);
@@ -59,26 +58,26 @@ pub(super) async fn was_store_lost(core: &Core, policy: EmptyStorePolicy) -> Opt
     Some(verdict == PeerVerdict::OtherIncarnation)
 }
 
-/// What the other replicas know of one whose store is empty.
+/// What the peers know about a replica with an empty store.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum PeerVerdict {
-    /// The id, in another life: the store was lost.
+    /// The id is a member with another incarnation: the store was lost.
     OtherIncarnation,
-    /// This very life.
+    /// The id is a member with this incarnation.
     SameIncarnation,
-    /// A cluster that it is no member of.
+    /// A cluster exists, and the id is not a member.
     NotMember,
-    /// Nothing: all have answered, and none belongs to a cluster.
+    /// All peers responded, and none belongs to a cluster.
     NoCluster,
 }
 
-/// Waits for a peer that knows the id, or for all to answer: no longer than `rest_within` once one knows of a cluster.
+/// Waits until a peer knows this id, or all have responded. Once one reports a cluster, waits at most `grace_period` for each further response.
 pub(super) async fn query_peers(
     core: &Core,
     policy: EmptyStorePolicy,
     grace_period: Duration,
 ) -> PeerVerdict {
-    // All at once: one that does not answer is in nobody's way.
+    // Query concurrently, so that an unresponsive peer does not delay the others.
     let mut greetings: FuturesUnordered<_> =
         core.other_peers.iter().map(|address| wait_for_greeting(&core.identity, address)).collect();
     let (mut verdict, mut timeout) = (PeerVerdict::NoCluster, Duration::MAX);

@@ -1,4 +1,4 @@
-//! Starting a replica: folder, identity, stores, groups, listener, and a new cluster if it is told to.
+//! Replica startup: data directory, identity, stores, groups, listener and, if configured, cluster bootstrap.
 
 mod bootstrap;
 mod bootstrap_marker;
@@ -64,7 +64,7 @@ pub(super) async fn start(mut config: MetadataServerConfig) -> Result<MetadataSe
     }
 }
 
-/// Starts, with tables from the other replicas in the place of damaged ones. Where the others do not give them it serves what can be read.
+/// Starts the replica, replacing damaged tables with copies from other replicas. If no copy is available, it serves what is still readable.
 async fn start_with_table_repair(
     config: MetadataServerConfig,
     policy: EmptyStorePolicy,
@@ -83,7 +83,7 @@ async fn start_with_table_repair(
     }
 }
 
-/// `damaged_kept`: the groups whose tables are served although they are damaged.
+/// Makes one start attempt. The groups in `tolerated_damage` are served despite damaged tables.
 async fn start_once(
     config: MetadataServerConfig,
     policy: EmptyStorePolicy,
@@ -132,7 +132,7 @@ async fn start_once(
             cluster.respond(table, applied, query)
         })
     };
-    // It holds the tables of group 0, which a start that fails has to let go of.
+    // The factory holds group 0's tables, which a failed start must release.
     let factory = Arc::new(GroupFactory {
         replica: config.id,
         timing: config.timing,
@@ -239,7 +239,7 @@ fn check(config: &MetadataServerConfig) -> Result<(), StartError> {
     Ok(())
 }
 
-/// Notices when a group or the store died, has logs checkpointed and purged, and ends what others left half done.
+/// Detects failed groups and stores, triggers checkpoints and log purges, completes interrupted membership changes, and expires abandoned snapshots.
 async fn monitor(core: Arc<Core>, database: Arc<Database>, writer: Writer, dir: PathBuf) {
     let writer_failure = writer.failure();
     drop(writer);
@@ -250,7 +250,7 @@ async fn monitor(core: Arc<Core>, database: Arc<Database>, writer: Writer, dir: 
             reason = writer_failure.wait() => Some(reason.to_string()),
             _ = ticks.tick() => core.groups.iter().find_map(|group| group.fatal_error()),
         };
-        // Looked at also while nothing is written; and a folder that was taken away is the cause of whatever else failed.
+        // Checked even when idle. A missing directory takes precedence, since it explains any other failure.
         let dir_error = database.check_dir_exists().err().map(|reason| reason.to_string());
         if let Some(reason) = dir_error.or(failed) {
             return core.fail(damaged_tables::explain_failure(&core, reason));

@@ -1,11 +1,8 @@
-//! A replica whose store was lost or damaged takes its place again: under a new id, with an empty folder, a learner before it votes.
+//! Rejoins the cluster after the replica's store was lost or damaged: under a new id, with an empty directory, and as a learner before it votes.
 //!
-//! What the lost store had voted for and acknowledged nobody knows any more, so the replica is never again who it was. The others have
-//! everything that was acknowledged, as long as they are a majority of every group; they take the new one in and let the old one go. Nothing is set aside
-//! before that majority has answered: with fewer, what is left of a damaged store may be the last of something.
+//! The lost store's votes and acknowledgements are unknown, so the old id is never reused. The other replicas have all acknowledged writes as long as they form a majority of every group; they add the new replica and remove the old one. Nothing is moved aside until that majority has responded, since otherwise the damaged store may hold the last copy of some data.
 //!
-//! What was there is kept in the folder's `lost/`; of several times, the last. The folder also notes which replica of the configuration it is: the copy
-//! of a folder on another machine is a second life of whoever it was copied from, and must not vote.
+//! The most recent old store is kept in the directory's `lost/`. The directory also records its configured replica id: a copy of it on another machine would duplicate the original replica, and must not vote.
 
 use crate::server::cluster::ClusterView;
 use crate::server::start::error::StartError;
@@ -20,19 +17,19 @@ use std::time::{Duration, Instant};
 use tenfour_metadata_client::client::{GroupStatus, Metadata, MetadataConfig, MetadataError, MetadataStatus};
 use tenfour_types::{MetaGroupId, Scaled};
 
-/// The folder in which what is left of a lost store is kept.
+/// Subdirectory for the remains of a lost store.
 const LOST_DIR: &str = "lost";
-/// The file that has the id under which a replica that began anew is configured.
+/// File that records the configured id of a replica that has rejoined under a new one.
 const CONFIGURED_ID_FILE: &str = "configured-id";
-/// A majority of the others answers within this, or the start fails and is to be repeated.
+/// How long to wait for a majority of the other replicas. After that, the start fails and should be retried.
 const PEERS_TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
-/// A group lets the new replica in within this, or is asked again.
+/// Timeout for a group to admit the new replica, after which the request is retried.
 const ADMISSION_TIMEOUT: Duration = Duration::from_secs(120);
-/// After a refusal the group is asked again after this.
+/// Delay before retrying a rejected request.
 const REJECTION_BACKOFF: Duration = Duration::from_secs(2);
 
-/// Makes the configuration that of a new replica in the place of the one whose store was lost. `configured`: the id that the configuration gave it.
+/// Moves the lost store aside and switches `config` to a new replica id. `configured` is the id from the configuration file.
 pub(in crate::server) async fn reset_with_new_id(
     config: &mut MetadataServerConfig,
     configured: u64,
@@ -51,10 +48,9 @@ pub(in crate::server) async fn reset_with_new_id(
     Ok(())
 }
 
-/// The configuration under the id that the folder has: another one than was configured, once the replica has started over. Whether it has.
+/// Switches `config` to the directory's id if the replica has rejoined under a new one, and returns whether it did.
 ///
-/// It goes on under that id also without `replace_lost`, where the folder notes that it is this replica's, and the configuration gives the id to no other.
-/// Any other folder is refused later on. Earlier versions left no note: theirs is made up for while the option is set.
+/// This also applies without `replace_lost`, provided that the directory records this replica's configured id, and the configuration does not assign the stored id to another peer. Any other directory is rejected later. Earlier versions did not record the configured id; it is added while `replace_lost` is set.
 pub(in crate::server) fn adopt_stored_id(config: &mut MetadataServerConfig) -> bool {
     let found = Identity::peek(&config.dir).filter(|found| found.cluster == config.cluster);
     let Some(id) = found.map(|found| found.replica).filter(|id| *id != config.id) else { return false };
@@ -96,7 +92,7 @@ fn set_replica_id(config: &mut MetadataServerConfig, id: u64) {
     }
 }
 
-/// An id above all that are known, when every group has a majority without this replica.
+/// Waits until every group has a majority without this replica, and returns an id above all known ones.
 async fn unused_id(config: &MetadataServerConfig) -> Result<u64, StartError> {
     let metadata = Metadata::unconnected(&MetadataConfig {
         cluster: config.cluster,
@@ -123,7 +119,7 @@ async fn unused_id(config: &MetadataServerConfig) -> Result<u64, StartError> {
     }
 }
 
-/// A group that has no majority, in words. Who only learns does not count, nor who has left.
+/// Describes the first group that has no majority, if any. Learners and removed replicas do not count.
 pub(in crate::server) fn describe_missing_quorum(status: &MetadataStatus) -> Option<String> {
     let caught_up = |group: &GroupStatus| status.voters(group).0;
     let group = status.groups().find(|group| caught_up(group) <= group.voters.len() / 2)?;
@@ -143,7 +139,7 @@ fn next_free_id(status: &MetadataStatus, config: &MetadataServerConfig) -> u64 {
     known.max().unwrap_or(0) + 1
 }
 
-/// Moves everything in the folder into `lost/`. The folder itself stays, since it may be a mount point.
+/// Moves the directory's contents into `lost/`. The directory itself stays, since it may be a mount point.
 fn move_aside(dir: &Path) -> io::Result<()> {
     fs::create_dir_all(dir)?;
     let entries: Vec<_> = fs::read_dir(dir)?.collect::<io::Result<_>>()?;
@@ -156,7 +152,7 @@ fn move_aside(dir: &Path) -> io::Result<()> {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => fs::create_dir(&aside)?,
     }
-    // The identity last: while it is there, a start that was cut off here finds a lost store again.
+    // Move the identity last, so that the start after a crash here detects the lost store again.
     let (identity, others): (Vec<_>, Vec<_>) =
         to_move.into_iter().partition(|entry| Identity::is_identity_file(&entry.file_name()));
     for entry in others.into_iter().chain(identity) {
@@ -170,7 +166,7 @@ fn has_group(core: &Core, group: MetaGroupId) -> bool {
     core.group(group.0).is_some() || core.cluster.local_view().is_ok_and(is_known)
 }
 
-/// Has every group take this replica in, in the place of the member whose address it answers at; where that is done, nothing happens.
+/// Asks every group to admit this replica in place of the member whose address it has. Idempotent.
 pub(in crate::server) async fn rejoin_groups(core: Arc<Core>) {
     let metadata = Metadata::unconnected(&MetadataConfig {
         cluster: core.hello.cluster,
@@ -179,12 +175,12 @@ pub(in crate::server) async fn rejoin_groups(core: Arc<Core>) {
         deadline: ADMISSION_TIMEOUT,
     });
     let mut next = 0;
-    // Group 0, which comes first, knows which have come by splits.
+    // Group 0 comes first, since it knows which groups were created by splits.
     while let Some(group) = Some(MetaGroupId(next)).filter(|group| has_group(&core, *group)) {
         let mut last_logged = String::new();
         loop {
             let result = metadata.rejoin_group(group, core.id).await;
-            // Another that lost its store at the same time may have chosen the same id, and been first.
+            // Another replica that lost its store at the same time may have claimed the same id first.
             if was_store_lost(&core, EmptyStorePolicy::Replacement).await == Some(true) {
                 return core.fail(StartError::LostStore { id: core.id }.to_string());
             }

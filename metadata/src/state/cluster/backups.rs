@@ -1,7 +1,6 @@
-//! The numbers of metadata backups, and which are kept. Two never have the same number, so no stripe of one is taken for another's.
+//! Numbering and retention of metadata backups. Numbers are never reused, so stripes of different backups cannot be confused.
 //!
-//! An increment is kept for as long as the full backup that it follows on, and that for as long as an increment needs it: from level 3 on, the oldest
-//! ones go together, up to the next full backup. Invariant: there is always one that can be restored, once there was.
+//! An incremental backup is kept as long as its full backup, and a full backup as long as an incremental one needs it: from level 3 on, the oldest backups expire together, up to the next full one. Invariant: once a restorable backup exists, there always is one.
 
 use super::ClusterTxn;
 use crate::state::keys::{self, tag};
@@ -13,24 +12,23 @@ use tenfour_metadata_client::api::backup::{
 };
 use tenfour_metadata_client::api::cluster::{ClusterDone, ClusterRejection, ClusterReply};
 
-/// The backups as group 0 knows them.
+/// Returns the backups recorded in group 0.
 pub fn backups(table: &dyn Table) -> Result<Backups, TableError> {
     Ok(rows::get(table, Space::State, &keys::state(tag::BACKUPS))?.unwrap_or_default())
 }
 
-/// The same, and how they build on each other.
+/// Returns the backups with their dependencies on full backups.
 pub fn backup_series(table: &dyn Table) -> Result<BackupSeries, TableError> {
     let full = rows::get(table, Space::State, &keys::state(tag::FULL_BACKUPS))?.unwrap_or_default();
     Ok(BackupSeries { backups: backups(table)?, full })
 }
 
-/// The highest number that a backup had when this state was restored from one: those above it are its own. `None` when it never was.
+/// Returns the highest backup number at the time this state was restored; higher numbers were taken since. Returns `None` if it was never restored.
 pub fn last_backup_before_restore(table: &dyn Table) -> Result<Option<u64>, TableError> {
     rows::get(table, Space::State, &keys::state(tag::BACKUPS_BEFORE))
 }
 
-/// Restored tables need these backups, which are older than the one that they come from and whole: they may not have heard of all of them. What
-/// was under way then is given up, and no increment follows on them.
+/// Records in restored tables the complete, older backups that they depend on, some of which they may not list. Abandons any backup that was in progress, and ends the series, so that no incremental backup builds on it.
 pub fn restore_series(table: &mut dyn TableMut, needed: &[BackupInfo]) -> Result<(), TableError> {
     let BackupSeries { backups: mut known, mut full } = backup_series(table)?;
     if full != FullBackups::default() {
@@ -51,7 +49,7 @@ fn save_full(table: &mut dyn TableMut, full: &FullBackups) -> Result<(), TableEr
     rows::put(table, Space::State, keys::state(tag::FULL_BACKUPS), full)
 }
 
-/// The next number, for whoever knows the last one: of several who want to begin at the same time, one does.
+/// Allocates the next backup number if `after` is the last one, so that only one of several concurrent callers succeeds.
 pub(super) fn begin(cluster: &mut ClusterTxn<'_>, after: u64) -> Result<ClusterReply, TableError> {
     let mut known = backups(cluster.table)?;
     if known.last_started != after {
@@ -62,7 +60,7 @@ pub(super) fn begin(cluster: &mut ClusterTxn<'_>, after: u64) -> Result<ClusterR
     Ok(Ok(ClusterDone::Backup(known.last_started)))
 }
 
-/// The same for a full backup: while it is under way others become whole, and it stays all the same. One that was begun before is given up.
+/// Like `begin`, for a full backup, which stays valid even if later backups finish first. Abandons any earlier unfinished full backup.
 pub(super) fn begin_full(cluster: &mut ClusterTxn<'_>, after: u64) -> Result<ClusterReply, TableError> {
     let reply = begin(cluster, after)?;
     if let Ok(ClusterDone::Backup(number)) = reply {
@@ -73,10 +71,10 @@ pub(super) fn begin_full(cluster: &mut ClusterTxn<'_>, after: u64) -> Result<Clu
     Ok(reply)
 }
 
-/// A backup is whole. One that a later one has overtaken is not kept: its pieces may be on their way out already.
+/// Records a completed backup. Rejects one that a later backup has overtaken, since its chunks may already be being deleted.
 pub(super) fn finish(cluster: &mut ClusterTxn<'_>, backup: &BackupInfo) -> Result<ClusterReply, TableError> {
     let BackupSeries { backups: mut known, full } = backup_series(cluster.table)?;
-    // Since it was begun the cluster was raised to level 3, and increments may follow on others.
+    // The cluster has reached level 3 since this backup started, and incremental backups may depend on others.
     let is_late = !full.kept.is_empty();
     if is_late || known.highest() >= backup.number || backup.number > known.last_started {
         return Ok(Err(ClusterRejection::BackupSuperseded));
@@ -88,7 +86,7 @@ pub(super) fn finish(cluster: &mut ClusterTxn<'_>, backup: &BackupInfo) -> Resul
     Ok(Ok(ClusterDone::Done))
 }
 
-/// The same from level 3 on, when it may be an increment.
+/// Like `finish`, for level 3 and later, where the backup may be incremental.
 pub(super) fn finish_in_series(
     cluster: &mut ClusterTxn<'_>,
     finished: &FinishedBackup,
@@ -108,7 +106,7 @@ pub(super) fn finish_in_series(
         let BackupInfo { number, taken_ms, bytes, .. } = *backup;
         full.kept.push(FullBackup { number, after: full.started_after, taken_ms, bytes, lost: lost.clone() });
     }
-    // A full backup is older than increments that were taken while it was stored.
+    // A full backup is older than the incremental backups taken while it was being stored.
     let applied_total =
         |backup: &BackupInfo| backup.applied.iter().map(|(_, applied)| u128::from(*applied)).sum::<u128>();
     let is_newest = full.series != *series
@@ -132,7 +130,7 @@ pub(super) fn finish_in_series(
     Ok(Ok(ClusterDone::Done))
 }
 
-/// How many of the full backups nobody needs who wants to go back to that time at most.
+/// Returns how many of the oldest full backups are not needed to restore to `keep_from_ms` or later, within the minimum and maximum counts.
 fn count_expired(full: &[FullBackup], keep_from_ms: u64) -> usize {
     let by_time = full.iter().rposition(|full| full.taken_ms <= keep_from_ms).unwrap_or(0);
     by_time.max(full.len().saturating_sub(FULL_KEPT_MAX)).min(full.len().saturating_sub(FULL_KEPT_MIN))

@@ -1,6 +1,6 @@
 //! The mark by which nodes recognise this state of the metadata service ([`StateMark`]).
 //!
-//! Invariant: a mark is replaced only by whoever names it, so of several that come together one is taken, and all are told which.
+//! Invariant: the mark is replaced by compare-and-swap, so one of several concurrent requests wins, and all of them receive the winning mark.
 
 use super::ClusterTxn;
 use crate::state::keys::{self, tag};
@@ -12,7 +12,7 @@ pub(super) fn load(table: &dyn Table) -> Result<Option<StateMark>, TableError> {
     rows::get(table, Space::State, &keys::state(tag::BOOTSTRAP_MARK))
 }
 
-/// Gives the mark, unless another one than the one that it replaces is there.
+/// Sets the mark if none exists or the current one is `replaces`, and returns the resulting mark.
 pub(super) fn set_mark(
     cluster: &mut ClusterTxn<'_>,
     replaces: Option<u128>,

@@ -1,8 +1,6 @@
-//! Buckets: names are unique in the cluster, and a bucket that is recreated is another incarnation.
+//! Bucket creation and removal. Names are unique in the cluster, and a recreated bucket gets a new id.
 //!
-//! A bucket is removed in two steps: it closes, and every index group learns it; then whoever closed it asks every group whether
-//! it is empty, and ends the closing with what it found. While a bucket is closed nothing is committed into it, so what was found stays
-//! true for that round of closing, and for that one only: an end that comes late, in another round, is refused.
+//! Removal has two steps. First the bucket is closed, which a fence propagates to every index group. The caller then asks every group whether the bucket is empty, and finishes the close with the result. Nothing is committed to a closed bucket, so the result holds for that round of closing, but only for that round: a late finish from another round is rejected.
 
 use super::owners::{self, Usage};
 use super::{ClusterTxn, for_each_row, identities, settings, shares};
@@ -21,7 +19,7 @@ use tenfour_types::{BucketId, BucketName, MetaGroupId};
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) struct BucketRow {
     pub(super) bucket: Bucket,
-    /// The round of its closing, or of the last one.
+    /// The current or most recent round of closing.
     round: u64,
 }
 
@@ -61,7 +59,7 @@ pub(super) fn create(
     Ok(Ok(ClusterDone::Bucket(bucket)))
 }
 
-/// Changes how a bucket treats its objects.
+/// Changes a bucket's settings.
 pub(super) fn change(
     cluster: &mut ClusterTxn<'_>,
     bucket: BucketId,
@@ -73,7 +71,7 @@ pub(super) fn change(
     settings::change(cluster, bucket, &row.bucket.owner, change)
 }
 
-/// Deals its quota out, if that is still the same.
+/// Distributes a bucket's quota among the groups, unless the quota has changed.
 pub(super) fn allocate_quota(
     cluster: &mut ClusterTxn<'_>,
     bucket: BucketId,
@@ -134,7 +132,7 @@ pub(super) fn finish_close(
     Ok(Ok(ClusterDone::Done))
 }
 
-/// The buckets of a user who is removed become another's: who gets the same access key later must not inherit them.
+/// Transfers a removed user's buckets to another user, so that a later user with the same access key does not inherit them.
 pub(super) fn transfer_ownership(
     cluster: &mut ClusterTxn<'_>,
     from: &str,

@@ -1,4 +1,4 @@
-//! Reads the config in batches of bounded size: all entries in pages, or those that the change log names.
+//! Reads the config in batches of bounded size: all entries in pages, or only those listed in the change log.
 
 use super::buckets::BucketRow;
 use super::entries::{TAGS, row_key};
@@ -14,7 +14,7 @@ use tenfour_types::{BucketId, ConfigVersion};
 /// A batch ends with the first entry or version that reaches this size.
 const BATCH_BYTES: usize = 1 << 20;
 
-/// Buckets, users and slots.
+/// Returns the whole config: buckets, users and slots.
 pub fn cluster_config(table: &dyn Table) -> Result<Arc<Config>, TableError> {
     Ok(Arc::new(Config::default().updated(page(table, None, usize::MAX)?)))
 }

@@ -1,4 +1,4 @@
-//! Fences on their way: kept until every index group has committed them.
+//! Pending fences, which are kept until every index group has committed them.
 
 use super::{ClusterTxn, Counters, number_of, splitting};
 use crate::state::keys::{self, tag};
@@ -8,8 +8,7 @@ use tenfour_metadata_client::api::cluster::{ClusterDone, ClusterReply};
 use tenfour_metadata_client::api::index::Fence;
 use tenfour_types::MetaGroupId;
 
-/// The fences that a group has not committed yet, in order, at most `most`: the driver commits each as
-/// `IndexCommand::Fence` in the group, and then `ClusterCommand::FenceDone` of the last here.
+/// Returns up to `limit` fences that `group` has not committed, in order. The driver commits each to the group as `IndexCommand::Fence`, and then reports the last one with `ClusterCommand::FenceDone`.
 pub fn pending_fences(
     table: &dyn Table,
     group: MetaGroupId,
@@ -27,14 +26,12 @@ pub fn pending_fences(
     Ok(found)
 }
 
-/// The fence up to which a group has committed.
+/// Returns the number of the last fence that `group` has committed.
 pub(super) fn last_committed(table: &dyn Table, group: MetaGroupId) -> Result<u64, TableError> {
     Ok(rows::get(table, Space::State, &keys::fence_done(group))?.unwrap_or(0))
 }
 
-/// Notes how far the index groups are by their own tables, where these and group 0's are those of one replica: it may have heard of a fence in one group
-/// and not in another. The first group that cannot go on, if there is one: it has heard of a fence that group 0 has not, or lacks some that are
-/// forgotten here.
+/// Sets each index group's fence position to the one in its own tables, when all tables come from one replica, whose groups may have applied different fences. Returns the first group that cannot resume, if any: it has a fence that group 0 lacks, or lacks fences that group 0 has discarded.
 pub fn resume_fences(
     table: &mut dyn TableMut,
     fenced: &[(MetaGroupId, u64)],
@@ -56,7 +53,7 @@ pub fn resume_fences(
     Ok(None)
 }
 
-/// A group has committed all fences up to a number; those that every group has are forgotten.
+/// Records that `group` has committed all fences up to `number`, and discards those that all groups have committed.
 pub(super) fn mark_committed(
     cluster: &mut ClusterTxn<'_>,
     group: MetaGroupId,
@@ -87,7 +84,7 @@ pub(super) fn mark_committed(
 }
 
 impl ClusterTxn<'_> {
-    /// What a command waits for that finds its change made already: all fences so far.
+    /// Makes the response wait for all fences so far. Used by commands whose change was already made.
     pub(super) fn wait_for_all(&mut self) {
         let Counters { fence, .. } = self.counters;
         self.awaited_fence = fence;

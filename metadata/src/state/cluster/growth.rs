@@ -1,8 +1,6 @@
-//! The cluster grows and shrinks: nodes are let in, drained, replaced and removed, and slots move a few at a time.
+//! Cluster growth and shrinking: admits, drains, replaces and removes nodes, and moves slots a few at a time.
 //!
-//! Invariants: a target takes slots only once it was let in; one that is drained keeps serving what it holds, and a node leaves the
-//! map only when no slot names one of its targets, as home or as source. Its number and theirs are never taken again: a commit on
-//! its way may still name them.
+//! Invariants: a target gets slots only after it has been admitted. A draining target keeps serving its shards. A node leaves the map only when no slot references its targets, as home or as source. The ids of a removed node and its targets are never reused, because an in-flight commit may still reference them.
 
 use super::ClusterTxn;
 use super::map::{load, publish};
@@ -14,7 +12,7 @@ use tenfour_metadata_client::api::index::{Fence, SlotMove};
 use tenfour_placement::{ClusterMap, NodeState, TargetState, replace_node};
 use tenfour_types::{Epoch, NodeId, TargetId};
 
-/// Lets nodes in, all in one epoch: their targets may have slots from now on. It ends a drain as well.
+/// Admits the nodes in a single epoch, making their targets eligible for slots. Also cancels a drain.
 pub(super) fn admit(cluster: &mut ClusterTxn<'_>, nodes: &[NodeId]) -> Result<ClusterReply, TableError> {
     let old = load(cluster.table)?;
     let mut map = old.clone();
@@ -29,7 +27,7 @@ pub(super) fn admit(cluster: &mut ClusterTxn<'_>, nodes: &[NodeId]) -> Result<Cl
     publish(cluster, &old, map)
 }
 
-/// Commits with shards on these nodes are taken again, if an unfinished removal had closed them.
+/// Accepts commits with shards on these nodes again, in case an unfinished removal closed their targets.
 pub(super) fn reopen(
     cluster: &mut ClusterTxn<'_>,
     map: &ClusterMap,
@@ -40,7 +38,7 @@ pub(super) fn reopen(
     if targets.is_empty() { Ok(()) } else { cluster.fence(&Fence::TargetsOpened(targets)) }
 }
 
-/// A node is to be emptied: it serves what it holds, gets no slots, and loses those that it has, a few at a time.
+/// Starts draining a node: it keeps serving its shards, gets no new slots, and loses its slots a few at a time.
 pub(super) fn drain(cluster: &mut ClusterTxn<'_>, node: NodeId) -> Result<ClusterReply, TableError> {
     let old = load(cluster.table)?;
     let mut map = old.clone();
@@ -54,7 +52,7 @@ pub(super) fn drain(cluster: &mut ClusterTxn<'_>, node: NodeId) -> Result<Cluste
     publish(cluster, &old, map)
 }
 
-/// A node that was not let in yet takes the place of another one, slot by slot; the other is drained by that.
+/// Moves the slots of `from` to `to`, which must not have been admitted yet. This admits `to` and drains `from`.
 pub(super) fn replace(
     cluster: &mut ClusterTxn<'_>,
     from: NodeId,
@@ -78,7 +76,7 @@ pub(super) fn replace(
     publish(cluster, &old, map)
 }
 
-/// No commit with shards on an empty node is taken from the fence on.
+/// Appends a fence after which commits with shards on this node are rejected. The node must be empty.
 pub(super) fn close(cluster: &mut ClusterTxn<'_>, node: NodeId) -> Result<ClusterReply, TableError> {
     let map = load(cluster.table)?;
     Ok(match empty_targets(&map, node) {
@@ -90,7 +88,7 @@ pub(super) fn close(cluster: &mut ClusterTxn<'_>, node: NodeId) -> Result<Cluste
     })
 }
 
-/// A node leaves the map for ever.
+/// Removes an empty node from the map permanently.
 pub(super) fn remove(cluster: &mut ClusterTxn<'_>, node: NodeId) -> Result<ClusterReply, TableError> {
     let old = load(cluster.table)?;
     let mut map = old.clone();
@@ -108,7 +106,7 @@ pub(super) fn remove(cluster: &mut ClusterTxn<'_>, node: NodeId) -> Result<Clust
     publish(cluster, &old, map)
 }
 
-/// The targets of a node that is out or drained, and that no slot names.
+/// Returns the node's targets, provided that the node is out or drained and no slot references them.
 fn empty_targets(map: &ClusterMap, node: NodeId) -> Result<Vec<TargetId>, ClusterRejection> {
     let known = map.nodes.get(&node).ok_or(ClusterRejection::NoSuchNode)?;
     let node_targets = || map.targets.iter().filter(|(_, target)| target.node == node);
@@ -122,7 +120,7 @@ fn empty_targets(map: &ClusterMap, node: NodeId) -> Result<Vec<TargetId>, Cluste
     }
 }
 
-/// Whether a node, or one of these targets, was removed: its number is never taken again.
+/// Whether the node or any of the targets has been removed. Removed ids are never reused.
 pub fn was_removed(table: &dyn Table, node: NodeId, targets: &[(TargetId, u32)]) -> Result<bool, TableError> {
     let mut removed = table.get(Space::State, &keys::removed_node(node))?.is_some();
     for (target, _) in targets {
@@ -131,14 +129,14 @@ pub fn was_removed(table: &dyn Table, node: NodeId, targets: &[(TargetId, u32)])
     Ok(removed)
 }
 
-/// The numbers of all nodes and targets that were removed, in order.
+/// Returns the ids of all removed nodes and targets, sorted.
 pub fn removed_ids(table: &dyn Table) -> Result<(Vec<NodeId>, Vec<TargetId>), TableError> {
     let nodes = ids_with_tag(table, tag::REMOVED_NODE)?.into_iter().map(NodeId);
     let targets = ids_with_tag(table, tag::REMOVED_TARGET)?.into_iter().map(TargetId);
     Ok((nodes.collect(), targets.collect()))
 }
 
-/// The numbers that keys of a kind have.
+/// Returns the ids encoded in the keys with this tag.
 fn ids_with_tag(table: &dyn Table, tag: u8) -> Result<Vec<u32>, TableError> {
     let mut numbers = Vec::new();
     rows::scan_prefix(table, Space::State, &[tag], &[tag], &mut |key, _| {
@@ -150,7 +148,7 @@ fn ids_with_tag(table: &dyn Table, tag: u8) -> Result<Vec<u32>, TableError> {
     Ok(numbers)
 }
 
-/// The balancer's next step, decided by the map of an epoch: refused when there is a newer one.
+/// Applies one balancer step, planned against the map at `epoch`. Rejected if the map has changed since.
 pub(super) fn move_slots(
     cluster: &mut ClusterTxn<'_>,
     epoch: Epoch,
@@ -180,7 +178,7 @@ pub(super) fn set_rebalance_rate(
     Ok(Ok(ClusterDone::Done))
 }
 
-/// What an operator said last.
+/// Returns the rebalance rate last set by an operator, or the default.
 pub fn rebalance_rate(table: &dyn Table) -> Result<RebalanceRate, TableError> {
     Ok(rows::get(table, Space::State, &keys::state(tag::REBALANCE_RATE))?.unwrap_or_default())
 }
@@ -191,7 +189,7 @@ fn transition_targets(map: &mut ClusterMap, node: NodeId, from: &[TargetState], 
     targets.for_each(|target| target.state = to);
 }
 
-/// Whether any target may have slots.
+/// Whether any target is eligible for slots.
 fn has_eligible_target(map: &ClusterMap) -> bool {
     let is_in = |node: &NodeId| map.nodes.get(node).is_some_and(|node| node.state != NodeState::Out);
     map.targets.values().any(|target| target.state == TargetState::Up && is_in(&target.node))

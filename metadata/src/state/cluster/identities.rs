@@ -1,4 +1,4 @@
-//! IAM's documents: a row for each, and the number of their last change.
+//! IAM documents: one row per document, plus a revision that counts identity changes.
 
 use super::{ClusterTxn, settings};
 use crate::state::keys::{self, tag};
@@ -8,12 +8,12 @@ use tenfour_metadata_client::api::cluster::{
     ClusterDone, ClusterRejection, ClusterReply, ConfigKey, IDENTITY_BYTES_MAX, IdentityChange, Quota,
 };
 
-/// The number of the last change; 0 as long as there was none.
+/// Returns the revision of the last identity change, or 0 if there has been none.
 pub(super) fn revision(table: &dyn Table) -> Result<u64, TableError> {
     Ok(rows::get(table, Space::State, &keys::state(tag::IDENTITIES))?.unwrap_or_default())
 }
 
-/// Access keys were changed by themselves: who decided a change of identities meanwhile looks at them again. A cluster that has none stores nothing.
+/// Bumps the revision after access keys were changed outside an `IdentityChange`, so that concurrent identity changes are rejected and re-evaluated. Stores nothing while the revision is 0.
 pub(super) fn keys_changed(cluster: &mut ClusterTxn<'_>) -> Result<(), TableError> {
     match revision(cluster.table)? {
         0 => Ok(()),
@@ -21,19 +21,19 @@ pub(super) fn keys_changed(cluster: &mut ClusterTxn<'_>) -> Result<(), TableErro
     }
 }
 
-/// How much a user may own.
+/// Returns the user's quota.
 pub(super) fn quota(table: &dyn Table, access_key: &str) -> Result<Quota, TableError> {
     let key = keys::state_text(tag::IDENTITY_DOCUMENT, &Quota::user_document(access_key));
     let known: Option<(String, String)> = rows::get(table, Space::State, &key)?;
     Ok(known.map(|(_, text)| Quota::parse(&text)).unwrap_or_default())
 }
 
-/// The user is removed: who gets the same access key later has no quota of an earlier one.
+/// Removes a deleted user's quota, so that a later user with the same access key does not inherit it.
 pub(super) fn remove_quota(cluster: &mut ClusterTxn<'_>, access_key: &str) -> Result<(), TableError> {
     cluster.remove_entry(ConfigKey::Document(Quota::user_document(access_key)))
 }
 
-/// Changes all that is said, or nothing.
+/// Applies an identity change atomically.
 pub(super) fn change(
     cluster: &mut ClusterTxn<'_>,
     change: &IdentityChange,

@@ -1,7 +1,6 @@
-//! Which replicas have each index group.
+//! Tracks which replicas host each index group.
 //!
-//! Who votes in a group, the group's own log says; here is what was read there, for everybody who has to find the group. As long as nothing was ever moved
-//! there is no row, and every replica has every group.
+//! A group's own log is authoritative for its voters; this is a copy used to locate the group. Until the first move there is no row, and every replica hosts every group.
 
 use super::ClusterTxn;
 use crate::state::keys::{self, tag};
@@ -11,7 +10,7 @@ use std::collections::BTreeSet;
 use tenfour_metadata_client::api::cluster::{ClusterDone, ClusterReply, GroupMove, Location, Locations};
 use tenfour_types::MetaGroupId;
 
-/// Where the index groups are; `None`: on every replica.
+/// Returns the locations of the index groups. `None` means that every replica hosts every group.
 pub fn locations(table: &dyn Table) -> Result<Option<Locations>, TableError> {
     rows::get(table, Space::State, &keys::state(tag::LOCATIONS))
 }
@@ -21,7 +20,7 @@ pub(super) fn save(cluster: &mut ClusterTxn<'_>, locations: &Locations) -> Resul
     Ok(Ok(ClusterDone::Done))
 }
 
-/// Notes who votes in a group. Of two answers the one counts that is later in the group's log.
+/// Records a group's voters. Of two reports, the one from the later position in the group's log wins.
 pub(super) fn record_location(
     cluster: &mut ClusterTxn<'_>,
     group: MetaGroupId,
@@ -32,7 +31,7 @@ pub(super) fn record_location(
     if locations.groups.get(&group).is_some_and(|known| known.since > since) {
         return Ok(Ok(ClusterDone::Done));
     }
-    // What was read before the move began ends none.
+    // A membership read before the move started must not finish the move.
     let is_finished = |current: &mut GroupMove| {
         let is_done = !replicas.contains(&current.from) || replicas.contains(&current.to);
         current.group == group && (current.is_cancelled || is_done)
@@ -42,7 +41,7 @@ pub(super) fn record_location(
     save(cluster, &locations)
 }
 
-/// Whether groups move by themselves.
+/// Enables or disables automatic group moves.
 pub(super) fn set_auto_balance(
     cluster: &mut ClusterTxn<'_>,
     enabled: bool,
@@ -51,13 +50,12 @@ pub(super) fn set_auto_balance(
     save(cluster, &Locations { is_spread: enabled, ..locations })
 }
 
-/// Whether a group is being moved.
 pub(super) fn is_moving(table: &dyn Table, group: MetaGroupId) -> Result<bool, TableError> {
     let current = locations(table)?.and_then(|locations| locations.current);
     Ok(current.is_some_and(|current| current.group == group))
 }
 
-/// A group that came out of another by a split is where that one is.
+/// Gives the child of a split the location of its parent.
 pub(super) fn inherit(
     cluster: &mut ClusterTxn<'_>,
     parent: MetaGroupId,
@@ -72,7 +70,7 @@ pub(super) fn inherit(
     Ok(())
 }
 
-/// After a restoration every replica has every group again.
+/// Clears the locations: after a restore, every replica hosts every group again.
 pub(super) fn reset(cluster: &mut ClusterTxn<'_>) {
     cluster.table.remove(Space::State, &keys::state(tag::LOCATIONS));
 }

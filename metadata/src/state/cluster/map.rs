@@ -1,9 +1,6 @@
-//! The cluster map: every change is a new epoch, and a fence of it with the slots that it moves.
+//! The cluster map. Every change creates a new epoch and appends fences with that epoch and the slots it moves.
 //!
-//! Slots move at once when what held them is lost: a target was poisoned or a node taken out. All that growth, a drain, weights and racks
-//! ask for comes in steps (`metadata/src/state/cluster/growth.rs`). A node that is merely down keeps its slots. A slot that moved is not
-//! whole until repair says so, of the map in which it moved or of a later one. At the first level every change moves all at once, as the
-//! replicas of that level do: all have to make the same map.
+//! Slots move immediately when their target is lost (poisoned, or its node marked out). Moves caused by growth, drains, weights and racks happen in steps (`metadata/src/state/cluster/growth.rs`). A node that is only down keeps its slots. A moved slot counts as repaired only when repair reports so for the epoch of the move or a later one. At the first level, every change moves all slots at once, as replicas of that level do, because all replicas must compute the same map.
 
 use super::{ClusterTxn, cluster_level};
 use crate::state::keys::{self, tag};
@@ -20,12 +17,12 @@ pub(super) fn load(table: &dyn Table) -> Result<ClusterMap, TableError> {
     Ok(rows::get(table, Space::State, &keys::state(tag::MAP))?.unwrap_or_default())
 }
 
-/// Whether all replicas know that slots move in steps.
+/// Whether all replicas support moving slots in steps.
 pub(super) fn supports_gradual_moves(cluster: &ClusterTxn<'_>) -> Result<bool, TableError> {
     Ok(cluster_level(cluster.table)? > Level::FIRST)
 }
 
-/// What a change moves at once: what was lost, and at the first level all that it `moves`.
+/// Returns the placement groups after the immediate moves: lost slots are reassigned. At the first level, does a full rebalance if `needs_rebalance` is set, and nothing otherwise.
 pub(super) fn plan_groups(
     cluster: &ClusterTxn<'_>,
     map: &ClusterMap,
@@ -38,7 +35,7 @@ pub(super) fn plan_groups(
     })
 }
 
-/// Repair has found all shards of these slots where they belong.
+/// Records that repair found all shards of these slots at their home.
 pub(super) fn mark_slots_repaired(
     cluster: &mut ClusterTxn<'_>,
     target: TargetId,
@@ -68,7 +65,7 @@ pub(super) fn build_groups(
     if !old.groups.is_empty() {
         return Ok(Err(ClusterRejection::GroupsExist));
     }
-    // Every gateway and node holds the map.
+    // Limited because every gateway and node holds the whole map.
     let max_groups = group_count_max(cluster_level(cluster.table)?);
     if count.is_some_and(|count| !(1..=max_groups).contains(&(count as usize))) {
         return Ok(Err(ClusterRejection::GroupCount));
@@ -82,7 +79,7 @@ pub(super) fn build_groups(
     publish(cluster, &old, map)
 }
 
-/// Makes it the map, under a new epoch, unless nothing changed; tells the index groups which slots moved.
+/// Stores `new` as the map under a new epoch, unless nothing changed, and notifies the index groups of the moved slots.
 pub(super) fn publish(
     cluster: &mut ClusterTxn<'_>,
     old: &ClusterMap,

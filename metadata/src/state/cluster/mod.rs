@@ -1,8 +1,6 @@
-//! The cluster group: who the cluster is, its map, buckets, users and leases, and the fences that tell the index groups.
+//! State machine of group 0: cluster identity, map, buckets, users and leases, and the fences that propagate changes to the index groups.
 //!
-//! A change that concerns the index groups appends fences, numbered without gaps; every group commits all of them in their order.
-//! A reply is given only when every group has committed the fences of its change (the plumbing waits for that), so whoever
-//! has seen the reply may rely on them.
+//! A change that affects the index groups appends fences, numbered without gaps, which every group commits in order. The server holds back the reply until every group has committed the change's fences, so a caller that has the reply may rely on them.
 
 mod backups;
 mod bootstrap_mark;
@@ -46,19 +44,18 @@ use tenfour_placement::ClusterMap;
 use tenfour_types::limits::KEY_SLOTS;
 use tenfour_types::{ClusterId, CommandId, ConfigVersion, LeaseId, Level, MetaGroupId};
 
-/// Ids whose replies are remembered.
+/// Number of command ids whose replies are kept for deduplication.
 const REPLIES_MAX: u64 = 4096;
 
-/// What became of a command.
+/// Outcome of a cluster command.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ClusterApplied {
-    /// The reply.
     pub reply: ClusterReply,
-    /// The reply is given only after every index group has committed all fences up to this number; 0 for none.
+    /// The reply must be held back until every index group has committed all fences up to this number; 0 for none.
     pub fence: u64,
 }
 
-/// Applies a command. With an id it happens once: a repeated one gets its first reply (the last 4,096 ids are remembered).
+/// Applies a command. A command with an id is applied at most once: a retry gets the original reply (the last 4,096 ids are kept).
 pub fn apply_cluster(
     table: &mut dyn TableMut,
     id: Option<CommandId>,
@@ -73,7 +70,7 @@ pub fn apply_cluster(
     let before = cluster.counters;
     let reply = cluster.run(command)?;
     if reply.is_err() {
-        // A refusal tells of a state whose fences may still be on their way.
+        // A rejection reveals state whose fences may not have reached every group yet.
         cluster.wait_for_all();
     }
     let applied = ClusterApplied { reply, fence: cluster.awaited_fence };
@@ -86,32 +83,30 @@ pub fn apply_cluster(
     Ok(applied)
 }
 
-/// What group 0's tables know of the cluster, for `ClusterStatus` (the plumbing adds who was heard of when).
+/// The part of `ClusterStatus` that comes from group 0's tables. The server adds the last-heard times.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ClusterOverview {
-    /// The cluster; `None` before it was bootstrapped.
+    /// `None` before bootstrap.
     pub cluster: Option<ClusterId>,
-    /// Its index groups.
     pub index_groups: Vec<MetaGroupId>,
-    /// Leases that live, with their holders.
+    /// Live leases and their holders.
     pub leases: Vec<(LeaseId, String)>,
     /// Index groups that have not committed the newest fence.
     pub fences_pending: Vec<MetaGroupId>,
-    /// The number of the newest fence.
     pub last_fence: u64,
-    /// The fence up to which each index group has committed.
+    /// The last fence that each index group has committed.
     pub fences_done: Vec<(MetaGroupId, u64)>,
-    /// The mark of this state.
+    /// Identifies this metadata state to the nodes.
     pub state_mark: Option<StateMark>,
-    /// What may be sent and stored.
+    /// The feature level, which determines what may be sent and stored.
     pub level: Level,
-    /// The last wish for a scrub; 0 when there was none.
+    /// Number of the last scrub request; 0 if there has been none.
     pub scrub: u64,
-    /// What time it is, milliseconds since 1970; 0 as long as nobody said.
+    /// Cluster time in milliseconds since the Unix epoch; 0 if never set.
     pub time_ms: u64,
 }
 
-/// Who the cluster is and how its fences fare.
+/// Returns the cluster's identity, leases and fence progress.
 pub fn query_cluster(table: &dyn Table) -> Result<ClusterOverview, TableError> {
     let index_groups: Vec<MetaGroupId> = (1..=splitting::group_count(table)?).map(MetaGroupId).collect();
     let last_fence = Counters::load(table)?.fence;
@@ -141,23 +136,22 @@ pub fn query_cluster(table: &dyn Table) -> Result<ClusterOverview, TableError> {
     })
 }
 
-/// The cluster's level.
 pub fn cluster_level(table: &dyn Table) -> Result<Level, TableError> {
     Ok(rows::get(table, Space::State, &keys::state(tag::LEVEL))?.unwrap_or_default())
 }
 
-/// The newest map.
+/// Returns the current map.
 pub fn cluster_map(table: &dyn Table) -> Result<Arc<ClusterMap>, TableError> {
     Ok(Arc::new(map::load(table)?))
 }
 
-/// The tables while one command is applied.
+/// State for applying one command to the tables.
 struct ClusterTxn<'a> {
     table: &'a mut dyn TableMut,
     counters: Counters,
     awaited_fence: u64,
     level: Level,
-    /// The entries written since the last version of the config.
+    /// Entries written since the last config version.
     changed: BTreeSet<ConfigKey>,
 }
 
@@ -269,7 +263,7 @@ impl<'a> ClusterTxn<'a> {
         Ok(Ok(ClusterDone::Done))
     }
 
-    /// Whoever follows the config looks at the level as well.
+    /// Also bumps the config version, because config watchers pick up the level with it.
     fn raise_level(&mut self, level: Level) -> Result<ClusterReply, TableError> {
         if level > self.level {
             let tracked_entries = self.tracks_entries();
@@ -286,7 +280,7 @@ impl<'a> ClusterTxn<'a> {
         Ok(Ok(ClusterDone::Done))
     }
 
-    /// Nothing waits for it: nodes are told with the answers to their heartbeats.
+    /// Requests a scrub. Needs no fence: nodes learn of it from heartbeat responses.
     fn scrub(&mut self) -> Result<ClusterReply, TableError> {
         let request_number = last_scrub(self.table)? + 1;
         rows::put(self.table, Space::State, keys::state(tag::SCRUB), &request_number)?;
@@ -305,7 +299,7 @@ impl<'a> ClusterTxn<'a> {
         Ok(Ok(ClusterDone::Lease(lease)))
     }
 
-    /// The leases that live under a holder's name; a holder without a name has none but the one it takes.
+    /// Returns the holder's live leases. An empty holder name matches none.
     fn leases_of(&self, holder: &str) -> Result<Vec<LeaseId>, TableError> {
         let mut leases = Vec::new();
         if !holder.is_empty() {
@@ -333,7 +327,7 @@ impl<'a> ClusterTxn<'a> {
         self.fence(&Fence::LeaseEnded(lease))
     }
 
-    /// Buckets or users changed: the version rises, and every group learns it.
+    /// Bumps the config version after a change to buckets or users, and sends it to every group in a fence.
     fn config_changed(&mut self) -> Result<(), TableError> {
         self.counters.config.0 += 1;
         self.log_changed_entries()?;
@@ -347,7 +341,7 @@ impl<'a> ClusterTxn<'a> {
         rows::put(self.table, Space::State, keys::state_number(tag::FENCE, self.counters.fence), fence)
     }
 
-    /// Records a reply, and forgets the oldest.
+    /// Records a reply, and evicts the oldest beyond `REPLIES_MAX`.
     fn record_reply(&mut self, id: CommandId, applied: &ClusterApplied) -> Result<(), TableError> {
         let number = self.counters.replies;
         self.counters.replies += 1;
@@ -368,7 +362,6 @@ fn last_scrub(table: &dyn Table) -> Result<u64, TableError> {
     Ok(rows::get(table, Space::State, &keys::state(tag::SCRUB))?.unwrap_or(0))
 }
 
-/// Who the cluster is.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 struct ClusterIdentity {
     cluster: ClusterId,
@@ -379,13 +372,13 @@ impl ClusterIdentity {
     fn load(table: &dyn Table) -> Result<Option<Self>, TableError> {
         rows::get(table, Space::State, &keys::state(tag::IDENTITY))
     }
-    /// The slots, dealt to the groups in turn.
+    /// Returns the initial round-robin assignment of key slots to groups.
     fn slots(&self) -> Vec<MetaGroupId> {
         (0..KEY_SLOTS).map(|slot| MetaGroupId(slot % self.index_groups + 1)).collect()
     }
 }
 
-/// What was given out last.
+/// The last value allocated from each sequence.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 struct Counters {
     config: ConfigVersion,
@@ -405,7 +398,7 @@ impl Counters {
     }
 }
 
-/// Every row of a tag.
+/// Calls `row` for every row with this tag.
 fn for_each_row<T: serde::de::DeserializeOwned>(
     table: &dyn Table,
     tag: u8,
@@ -417,7 +410,7 @@ fn for_each_row<T: serde::de::DeserializeOwned>(
     })
 }
 
-/// The number of a row's key.
+/// Parses the number in a row's key.
 fn number_of(key: &[u8]) -> Result<u64, TableError> {
     let number = key.get(1..).and_then(|bytes| bytes.try_into().ok()).map(u64::from_be_bytes);
     number.ok_or_else(|| TableError::Corrupt("invalid key of a numbered row".into()))

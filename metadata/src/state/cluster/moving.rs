@@ -1,4 +1,4 @@
-//! The index group that moves from one replica to another: one at a time, and none that is just split.
+//! Moves of an index group between replicas. Only one group moves at a time, and never one that is being split.
 
 use super::locations::{locations, save};
 use super::{ClusterTxn, splitting};
@@ -6,7 +6,6 @@ use crate::table::TableError;
 use tenfour_metadata_client::api::cluster::{ClusterRejection, ClusterReply, GroupMove, Location};
 use tenfour_types::MetaGroupId;
 
-/// Begins to move a group.
 pub(super) fn begin(
     cluster: &mut ClusterTxn<'_>,
     group: MetaGroupId,
@@ -17,7 +16,7 @@ pub(super) fn begin(
     if let Some(current) = &locations.current {
         return Ok(Err(ClusterRejection::MoveInProgress(current.group)));
     }
-    // The new group begins with the replicas of the one that is split.
+    // The child of a split starts on its parent's replicas.
     if let Some(split) = splitting::splits(cluster.table)?.current
         && [split.parent, split.child].contains(&group)
     {
@@ -32,7 +31,7 @@ pub(super) fn begin(
     save(cluster, &locations)
 }
 
-/// Gives up the move that is under way.
+/// Cancels the move in progress.
 pub(super) fn cancel(cluster: &mut ClusterTxn<'_>) -> Result<ClusterReply, TableError> {
     let mut locations = locations(cluster.table)?.unwrap_or_default();
     let Some(current) = &mut locations.current else { return Ok(Err(ClusterRejection::NoMoveToCancel)) };

@@ -1,4 +1,4 @@
-//! Nodes come, go and come back, and their targets with them.
+//! Registration and state changes of nodes and their targets.
 
 use super::map::{load, plan_groups, publish, supports_gradual_moves};
 use super::{ClusterTxn, growth, replaced};
@@ -7,9 +7,7 @@ use tenfour_metadata_client::api::cluster::{ClusterRejection, ClusterReply};
 use tenfour_placement::{Node, NodeState, Target, TargetState, return_slots};
 use tenfour_types::{NodeId, TargetId};
 
-/// A node is there, with its targets. One that was taken out stays out: only an operator brings it back; and a poisoned target
-/// stays poisoned for ever, without keeping the node's other targets away. New targets of a cluster that has placement groups wait to be let
-/// in, unless they take the place of lost ones.
+/// Registers a node and its targets. A node that is out stays out until an operator brings it back. A poisoned target stays poisoned permanently, but does not block the node's other targets. Once the cluster has placement groups, new targets wait for admission, unless they replace lost ones.
 pub(super) fn register(
     cluster: &mut ClusterTxn<'_>,
     id: NodeId,
@@ -50,7 +48,7 @@ pub(super) fn register(
     }
     needs_rebalance |= !new_targets.is_empty();
     for (lost, next) in replaced::replaced_by(cluster.table, &new_targets)? {
-        // In its place: let in, or being emptied, as that was.
+        // The replacement inherits a draining or held state from the lost target; otherwise it is admitted.
         let state = match map.targets.get(&lost).map(|target| target.state) {
             Some(state @ (TargetState::Draining | TargetState::Held)) => state,
             _ => TargetState::Up,

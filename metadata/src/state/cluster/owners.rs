@@ -1,4 +1,4 @@
-//! What each owner's buckets use of its limits. Kept from [`CONFIG_ENTRIES`](tenfour_types::level::CONFIG_ENTRIES) on.
+//! Per-owner usage counted against the bucket limits. Tracked from level [`CONFIG_ENTRIES`](tenfour_types::level::CONFIG_ENTRIES) on.
 
 use super::ClusterTxn;
 use crate::state::keys::{self, tag};
@@ -25,7 +25,7 @@ pub(super) fn usage(table: &dyn Table, owner: &str) -> Result<Usage, TableError>
     Ok(rows::get(table, Space::State, &keys::state_text(tag::OWNER_USAGE, owner))?.unwrap_or_default())
 }
 
-/// Rejects a change of one bucket from `old` to `new` that adds to a usage beyond the limit.
+/// Rejects a bucket's change from `old` to `new` if it increases the owner's usage beyond the limit.
 pub(super) fn check(
     table: &dyn Table,
     owner: &str,

@@ -1,7 +1,6 @@
-//! Targets in the place of lost ones: their ids.
+//! Allocates ids for targets that replace lost ones.
 //!
-//! Invariant: an id that was given out is never given out again once a target of it was registered; and until then it is given
-//! again to whoever asks for the same place, so that a node which dies in between wastes none.
+//! Invariant: an id is never allocated again once a target has registered with it. Until then, every request to replace the same target gets the same id, so a node that crashes in between wastes none.
 
 use super::{ClusterTxn, for_each_row, map};
 use crate::state::keys::{self, tag};
@@ -10,10 +9,10 @@ use crate::table::{Space, Table, TableError};
 use tenfour_metadata_client::api::cluster::{ClusterDone, ClusterRejection, ClusterReply};
 use tenfour_types::{NodeId, TargetId};
 
-/// Ids below this one are for operators to choose.
+/// Lower ids are reserved for operators to choose.
 pub(super) const FIRST_ASSIGNED_ID: TargetId = TargetId(1_000_000);
 
-/// The id of the target in the place of a lost one.
+/// Returns the id for the replacement of a lost target, allocating one if needed.
 pub(super) fn replace(
     cluster: &mut ClusterTxn<'_>,
     node: NodeId,
@@ -42,7 +41,7 @@ pub(super) fn replace(
     Ok(Ok(ClusterDone::Target(next)))
 }
 
-/// The lost targets whose place these take, each with the one that does.
+/// Returns `(lost, replacement)` for each of `new_targets` that replaces a lost target.
 pub(super) fn replaced_by(
     table: &dyn Table,
     new_targets: &[TargetId],

@@ -1,8 +1,6 @@
-//! Group 0 after its state was restored, from a backup or from the one replica that was left: nothing that was given out since then may be given out again.
+//! Prepares group 0 after a restore from a backup or from the last surviving replica, so that no id is allocated twice.
 //!
-//! Between that state and the loss the cluster went on: leases, epochs, versions and targets were made that this state does not
-//! know, and their numbers stand in records on the disks, and perhaps in processes that still run. So all numbers go on far above
-//! what anybody can have seen, and every lease ends: by ordinary fences, so that index groups learn of it as of anything else.
+//! The cluster kept running between the restored state and the loss. It created leases, epochs, versions and targets that this state does not know, whose numbers appear in records on disk and possibly in running processes. So all counters skip far past any value that may have been used, and all leases end. This uses ordinary fences, so the index groups need no special handling.
 
 use super::{ClusterTxn, backups, for_each_row, last_scrub, locations, map, number_of, replaced, splitting};
 use crate::state::keys::{self, tag};
@@ -13,18 +11,17 @@ use tenfour_metadata_client::api::backup::BackupInfo;
 use tenfour_metadata_client::backup::UsedIds;
 use tenfour_types::{Epoch, LeaseId, NodeId, TargetId};
 
-/// Versions, epochs and buckets that can have been made since the backup, many times over.
+/// Far more versions, epochs or buckets than can have been created since the backup.
 const ID_GAP: u64 = 1 << 32;
-/// The same in a second. By the time, a state that is restored again goes on above what the first restoration gave out.
+/// The same bound per second. Deriving a minimum from the clock keeps a second restore of the same state above the ids allocated after the first.
 const IDS_PER_SECOND: u64 = 1 << 16;
-/// The same for leases, of which stripes store 48 bits.
+/// Gap for lease ids, of which stripes store only 48 bits.
 const LEASE_GAP: u64 = 1 << 24;
 
-/// The same for backups, of which there is one every few minutes, and whose numbers people read.
+/// Gap for backup numbers. Small, because backups are minutes apart and operators read the numbers.
 const BACKUP_GAP: u64 = 1000;
 
-/// Makes restored tables a state to go on from; `backup` is the one that they come from, and `None` when they are a replica's. `now_s`: seconds since
-/// 1970.
+/// Prepares restored tables for use. `backup` is the backup they came from, or `None` if they came from a replica. `now_s` is in seconds since the Unix epoch.
 pub fn prepare_restored_state(
     table: &mut dyn TableMut,
     in_use: &UsedIds,
@@ -44,7 +41,7 @@ pub fn prepare_restored_state(
     backups::save(table, &known)?;
     rows::put(table, Space::State, keys::state(tag::BACKUPS_BEFORE), &known.last_started)?;
 
-    // Nodes meet this state as another one, and delete nothing on its word until an operator says so.
+    // Without the mark, nodes treat this as a different state, and delete nothing based on it until an operator confirms.
     table.remove(Space::State, &keys::state(tag::BOOTSTRAP_MARK));
     let mut cluster = ClusterTxn::load(table)?;
     let mut leases = Vec::new();
@@ -55,7 +52,7 @@ pub fn prepare_restored_state(
     for lease in leases {
         cluster.remove_lease(lease)?;
     }
-    // The copies that replicas had of a group that was to be split are gone with them.
+    // The copies made for a split in progress were lost with the replicas.
     let _nothing_to_cancel = splitting::cancel(&mut cluster)?;
     locations::reset(&mut cluster);
     let lease = cluster.counters.lease.max(in_use.lease.0) + LEASE_GAP;
@@ -64,7 +61,7 @@ pub fn prepare_restored_state(
     cluster.counters.round = skip_ahead(cluster.counters.round);
     cluster.counters.config.0 = skip_ahead(cluster.counters.config.0);
     cluster.config_changed()?;
-    // Nodes remember up to which wish they have scrubbed.
+    // Nodes remember the number of the last scrub request they have served.
     let scrub = skip_ahead(last_scrub(cluster.table)?);
     rows::put(cluster.table, Space::State, keys::state(tag::SCRUB), &scrub)?;
     record_replacements(&mut cluster, &in_use.targets)?;
@@ -76,8 +73,7 @@ pub fn prepare_restored_state(
     counters.save(cluster.table)
 }
 
-/// A target that was made in the place of a lost one since the backup is not known to the map, and the lost one is: with the registration
-/// of the new one it is poisoned, and its slots move. Only where it is certain which is which: a disk that is merely not here today is not lost.
+/// Records target replacements made since the backup. The map has the lost target but not its replacement; when the replacement registers, the lost target is poisoned and its slots move. Only unambiguous pairs are recorded, because a disk that is temporarily absent is not lost.
 fn record_replacements(cluster: &mut ClusterTxn<'_>, found: &[(NodeId, TargetId)]) -> Result<(), TableError> {
     let map = map::load(cluster.table)?;
     let present: BTreeSet<TargetId> = found.iter().map(|(_, target)| *target).collect();

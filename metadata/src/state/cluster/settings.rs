@@ -1,4 +1,4 @@
-//! Settings of buckets: a row for each bucket that has any, which goes with the bucket.
+//! Bucket settings: one row for each bucket with non-default settings, deleted with the bucket.
 
 use super::ClusterTxn;
 use super::owners::{self, Usage};
@@ -12,14 +12,14 @@ use tenfour_metadata_client::api::index::Fence;
 use tenfour_types::limits::{BUCKET_SETTINGS_BYTES_MAX, MESSAGE_BYTES_MAX};
 use tenfour_types::{BucketId, Versioning};
 
-/// Below level 4, the rows of all buckets, users and settings: the leader refuses earlier, and cannot see what is on its way.
+/// Below level 4, the maximum total size of all bucket, user and settings rows. The leader enforces a lower limit, but cannot see in-flight commands.
 const CONFIG_BYTES_MAX: usize = MESSAGE_BYTES_MAX / 8 * 7;
 
 pub(super) fn load(table: &dyn Table, bucket: BucketId) -> Result<BucketSettings, TableError> {
     Ok(rows::get(table, Space::State, &keys::state_number(tag::SETTINGS, bucket.0))?.unwrap_or_default())
 }
 
-/// Stores the settings of a bucket; one that has none has no row.
+/// Stores a bucket's settings. Default settings have no row.
 pub(super) fn save(
     cluster: &mut ClusterTxn<'_>,
     bucket: BucketId,
@@ -29,7 +29,7 @@ pub(super) fn save(
     cluster.set_entry(ConfigKey::Settings(bucket), row)
 }
 
-/// Why a bucket of `owner` cannot go from `old` to `new` settings. `old` is `None` for a new bucket.
+/// Checks whether a bucket of `owner` may change from `old` to `new` settings. `old` is `None` for a new bucket.
 pub(super) fn check(
     cluster: &ClusterTxn<'_>,
     owner: &str,
@@ -61,7 +61,7 @@ fn bytes_of(settings: &BucketSettings) -> usize {
     settings.documents.iter().map(|(name, text)| name.len() + text.len()).sum()
 }
 
-/// Whether all buckets and users still fit into one message with so many bytes more.
+/// Whether all buckets and users still fit into one message after adding `bytes`.
 pub(super) fn fits_in_message(table: &dyn Table, bytes: usize) -> Result<bool, TableError> {
     if bytes == 0 {
         return Ok(true);
@@ -76,7 +76,7 @@ pub(super) fn fits_in_message(table: &dyn Table, bytes: usize) -> Result<bool, T
     Ok(total <= CONFIG_BYTES_MAX)
 }
 
-/// Changes those of a bucket that is there.
+/// Changes the settings of an existing bucket.
 pub(super) fn change(
     cluster: &mut ClusterTxn<'_>,
     bucket: BucketId,
@@ -86,7 +86,7 @@ pub(super) fn change(
     let before = load(cluster.table, bucket)?;
     let mut settings = before.clone();
     match change {
-        // Who has kept versions once never goes back to keeping none.
+        // Once versioning has been enabled, it can only be suspended.
         BucketChange::Versioning(Versioning::Off) if before.versioning != Versioning::Off => {
             settings.versioning = Versioning::Suspended;
         }
@@ -113,12 +113,12 @@ pub(super) fn change(
     Ok(Ok(ClusterDone::Done))
 }
 
-/// What time it is, as every group was told last; 0 as long as none was.
+/// Returns the cluster time last sent to the groups, or 0 if never set.
 pub(super) fn time(table: &dyn Table) -> Result<u64, TableError> {
     Ok(rows::get(table, Space::State, &keys::state(tag::CLUSTER_TIME))?.unwrap_or(0))
 }
 
-/// Tells every group what time it is.
+/// Advances the cluster time and sends it to every group.
 pub(super) fn set_time(cluster: &mut ClusterTxn<'_>, now_ms: u64) -> Result<ClusterReply, TableError> {
     if now_ms > time(cluster.table)? {
         rows::put(cluster.table, Space::State, keys::state(tag::CLUSTER_TIME), &now_ms)?;

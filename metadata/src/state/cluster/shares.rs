@@ -1,5 +1,4 @@
-//! Quotas of buckets on their way to the index groups. What each group has is in the groups alone; here is which dealing was the last, so that nobody deals
-//! by what was true before it.
+//! Distributes bucket quotas to the index groups. Only the groups store their shares; group 0 stores the revision of the last distribution, in order to reject distributions based on stale data.
 
 use super::{ClusterTxn, splitting};
 use crate::state::keys::{self, tag};
@@ -9,7 +8,7 @@ use tenfour_metadata_client::api::cluster::{ClusterDone, ClusterRejection, Clust
 use tenfour_metadata_client::api::index::{Fence, QuotaShare};
 use tenfour_types::{BucketId, MetaGroupId};
 
-/// Deals the quota of a bucket that is there out, if nobody else did since.
+/// Distributes the quota of an existing bucket, unless another distribution has happened since `revision`.
 pub(super) fn allocate(
     cluster: &mut ClusterTxn<'_>,
     bucket: BucketId,
@@ -18,8 +17,7 @@ pub(super) fn allocate(
 ) -> Result<ClusterReply, TableError> {
     let key = keys::state_number(tag::SHARES, bucket.0);
     let known: u64 = rows::get(cluster.table, Space::State, &key)?.unwrap_or(0);
-    // Groups may know a later one than this, when this state was restored from a backup that was begun before.
-    // Who does not know all groups since a split would leave the new one without a limit.
+    // The groups may have a later revision than group 0 after a restore from a backup that started before that revision. A caller that is unaware of a split would leave the new group without a limit.
     let (groups, was_split) = (splitting::group_count(cluster.table)?, splitting::was_split(cluster.table)?);
     let includes = |group| shares.iter().any(|(listed, _)| *listed == group);
     if revision < known || (was_split && !(1..=groups).map(MetaGroupId).all(includes)) {
@@ -31,7 +29,7 @@ pub(super) fn allocate(
     Ok(Ok(ClusterDone::Done))
 }
 
-/// The bucket is removed.
+/// Deletes the revision of a removed bucket.
 pub(super) fn remove(cluster: &mut ClusterTxn<'_>, bucket: BucketId) {
     cluster.table.remove(Space::State, &keys::state_number(tag::SHARES, bucket.0));
 }

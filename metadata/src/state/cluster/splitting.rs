@@ -1,7 +1,6 @@
-//! How the index is divided into groups, and the split that is under way.
+//! The assignment of key slots to index groups, and the split in progress.
 //!
-//! One group is split at a time. While replicas copy it nothing is different, and the split can be given up. Then one command deals half of its slots to the new
-//! group, by a fence that every group commits at its place among all others.
+//! One group is split at a time. While the replicas copy it, nothing changes and the split can be cancelled. Then a single command assigns half of its slots to the new group, through a fence that every group commits in order with all other fences.
 
 use super::{ClusterIdentity, ClusterTxn, locations};
 use crate::state::keys::{self, tag};
@@ -16,23 +15,23 @@ use tenfour_metadata_client::api::cluster::{
 use tenfour_metadata_client::api::index::Fence;
 use tenfour_types::{ConfigVersion, MetaGroupId};
 
-/// The division since the first split.
+/// Stored only after the first split.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 struct SlotAssignment {
     slots: Vec<MetaGroupId>,
     grouping: Grouping,
 }
 
-/// The split that is under way.
+/// The split in progress.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 struct SplitRow {
     parent: MetaGroupId,
     child: MetaGroupId,
-    /// The slots that leave, in order.
+    /// The slots that move to the child, sorted.
     slots: Vec<u16>,
-    /// The replicas whose copies follow the group.
+    /// Replicas whose copy has caught up and is following the parent.
     copied: BTreeSet<u64>,
-    /// The number of the fence that divided them, once they are.
+    /// Number of the fence that divided the groups; `None` until then.
     fence: Option<u64>,
 }
 
@@ -44,19 +43,19 @@ fn slot_assignment(table: &dyn Table) -> Result<SlotAssignment, TableError> {
     Ok(SlotAssignment { slots, grouping: Grouping::default() })
 }
 
-/// The metadata group of each key slot, and how the groups came.
+/// Returns the metadata group of each key slot, and the groups' split history.
 pub(super) fn slots(table: &dyn Table) -> Result<(Vec<MetaGroupId>, Grouping), TableError> {
     let SlotAssignment { slots, grouping } = slot_assignment(table)?;
     Ok((slots, grouping))
 }
 
-/// How many index groups there are: their numbers are 1 to that.
+/// Returns the number of index groups. They are numbered from 1 without gaps.
 pub(super) fn group_count(table: &dyn Table) -> Result<u16, TableError> {
     let initial_count = ClusterIdentity::load(table)?.map_or(0, |identity| identity.index_groups);
     Ok(initial_count + slot_assignment(table)?.grouping.parents.len() as u16)
 }
 
-/// Whether any group ever was.
+/// Whether any group has ever been split.
 pub(super) fn was_split(table: &dyn Table) -> Result<bool, TableError> {
     Ok(!slot_assignment(table)?.grouping.parents.is_empty())
 }
@@ -70,7 +69,7 @@ fn save(cluster: &mut ClusterTxn<'_>, row: &SplitRow) -> Result<ClusterReply, Ta
     Ok(Ok(ClusterDone::Done))
 }
 
-/// Which group is split, and when one is.
+/// Returns the split in progress and the threshold for automatic splits.
 pub fn splits(table: &dyn Table) -> Result<Splits, TableError> {
     let configured: Option<u64> = rows::get(table, Space::State, &keys::state(tag::OBJECTS_MAX))?;
     let objects_max = Some(configured.unwrap_or(OBJECTS_MAX_DEFAULT)).filter(|limit| *limit > 0);
@@ -80,14 +79,13 @@ pub fn splits(table: &dyn Table) -> Result<Splits, TableError> {
     let child_fence: Option<u64> = rows::get(table, Space::State, &keys::fence_done(child))?;
     let phase = match fence {
         None => SplitPhase::Copying,
-        // The new group has committed something: a majority of its replicas has all that it began with.
+        // The child has committed a later fence, so a majority of its replicas has its whole initial state.
         Some(_) if child_fence > fence => SplitPhase::Trimming,
         Some(_) => SplitPhase::Bootstrapping,
     };
     Ok(Splits { current: Some(Split { parent, child, phase, copied }), objects_max })
 }
 
-/// Begins to split a group.
 pub(super) fn begin(cluster: &mut ClusterTxn<'_>, parent: MetaGroupId) -> Result<ClusterReply, TableError> {
     if let Some(row) = current(cluster.table)? {
         return Ok(Err(ClusterRejection::SplitInProgress(row.parent)));
@@ -111,7 +109,7 @@ pub(super) fn begin(cluster: &mut ClusterTxn<'_>, parent: MetaGroupId) -> Result
     Ok(save(cluster, &row)?.map(|_| ClusterDone::Group(child)))
 }
 
-/// A replica has its copy, or has it no more.
+/// Records whether a replica has its copy of the group.
 pub(super) fn set_copied(
     cluster: &mut ClusterTxn<'_>,
     child: MetaGroupId,
@@ -127,18 +125,18 @@ pub(super) fn set_copied(
     save(cluster, &row)
 }
 
-/// The split from which a group is to come, while it can still be given up.
+/// Returns the split that creates `child`, if it can still be cancelled.
 fn cancellable_split(table: &dyn Table, child: MetaGroupId) -> Result<Option<SplitRow>, TableError> {
     Ok(current(table)?.filter(|row| row.child == child && row.fence.is_none()))
 }
 
-/// Deals the slots to the new group.
+/// Assigns the split's slots to the child.
 pub(super) fn divide(
     cluster: &mut ClusterTxn<'_>,
     child: MetaGroupId,
     voters: &BTreeSet<u64>,
 ) -> Result<ClusterReply, TableError> {
-    // Who has lost its copy since was counted in by mistake.
+    // Recheck the voters: one may have lost its copy since the command was proposed.
     let is_ready = |row: &SplitRow| !voters.is_empty() && voters.is_subset(&row.copied);
     let Some(mut row) = cancellable_split(cluster.table, child)?.filter(is_ready) else {
         return Ok(Ok(ClusterDone::Done));
@@ -154,17 +152,17 @@ pub(super) fn divide(
     assignment.grouping.parents.insert(child, row.parent);
     let (parent, slots) = (row.parent, assignment.slots.clone());
     cluster.fence(&Fence::Split { parent, child, slots, since })?;
-    // The new group begins with the parent's state behind this fence.
+    // The child starts with the parent's state as of this fence.
     row.fence = Some(cluster.counters.fence);
     rows::put(cluster.table, Space::State, keys::fence_done(child), &cluster.counters.fence)?;
     cluster.set_entry(ConfigKey::Slots, Some(&assignment))?;
     locations::inherit(cluster, parent, child)?;
-    // Its first fence, and the word to everybody else.
+    // This is the child's first fence, and announces the split to all other processes.
     cluster.config_changed()?;
     save(cluster, &row)
 }
 
-/// Neither group has rows of the other's keys any more.
+/// Ends the split, once neither group has rows for the other's keys.
 pub(super) fn finish(cluster: &mut ClusterTxn<'_>, child: MetaGroupId) -> Result<ClusterReply, TableError> {
     if current(cluster.table)?.is_some_and(|row| row.child == child && row.fence.is_some()) {
         cluster.table.remove(Space::State, &keys::state(tag::SPLIT));
@@ -172,7 +170,7 @@ pub(super) fn finish(cluster: &mut ClusterTxn<'_>, child: MetaGroupId) -> Result
     Ok(Ok(ClusterDone::Done))
 }
 
-/// Gives up a split that has divided nothing yet.
+/// Cancels a split that has not divided the slots yet.
 pub(super) fn cancel(cluster: &mut ClusterTxn<'_>) -> Result<ClusterReply, TableError> {
     let Some(row) = current(cluster.table)?.filter(|row| row.fence.is_none()) else {
         return Ok(Err(ClusterRejection::NoSplitToCancel));
@@ -182,7 +180,7 @@ pub(super) fn cancel(cluster: &mut ClusterTxn<'_>) -> Result<ClusterReply, Table
     Ok(Ok(ClusterDone::Done))
 }
 
-/// With more objects than these a group is split by itself; 0: none is.
+/// Sets the object count above which a group is split automatically. 0 disables this; `None` restores the default.
 pub(super) fn set_objects_max(
     cluster: &mut ClusterTxn<'_>,
     objects: Option<u64>,

@@ -1,4 +1,4 @@
-//! Users, an access key each.
+//! Users, each identified by its access key.
 
 use super::{ClusterTxn, buckets, for_each_row, identities, owners};
 use crate::state::keys::{self, tag};
@@ -22,7 +22,7 @@ impl ClusterTxn<'_> {
         Ok(Ok(ClusterDone::Done))
     }
 
-    /// Rejects an access key that no client could log in with, or an oversized user. One that exists can still be changed: to be disabled, for instance.
+    /// Rejects an access key that no client could log in with, or an oversized user. Such a user that already exists can still be changed, for example to disable it.
     pub(super) fn check_user(&self, user: &User) -> Result<Result<(), ClusterRejection>, TableError> {
         let stored = self.table.get(Space::State, &keys::state_text(tag::USER, &user.access_key))?;
         if stored.is_none() && !(1..=ACCESS_KEY_BYTES_MAX).contains(&user.access_key.len()) {

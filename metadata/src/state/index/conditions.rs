@@ -1,9 +1,9 @@
-//! What must hold of the object that is there for a command to happen.
+//! Preconditions on the existing object for conditional commands.
 
 use crate::state::rows::ManifestHead;
 use tenfour_metadata_client::api::index::{IndexRejection, Precondition};
 
-/// Whether the object that is there, if there is one, is as a precondition wants it.
+/// Checks a precondition against the existing object, if any.
 pub(super) fn satisfies(
     existing: Option<&ManifestHead>,
     precondition: &Precondition,

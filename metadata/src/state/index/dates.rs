@@ -1,13 +1,12 @@
-//! Dates that a command brings, by the clock of the gateway that sent it.
+//! Clamps the dates in commands, which come from the sending gateway's clock.
 //!
-//! Lifecycle and retention count from them. A gateway whose clock is behind would store what is old at once: so nothing is older than the time that
-//! the group knows. Where no bucket needs that, it knows none, and dates stay as they are.
+//! Lifecycle and retention periods count from these dates, so a gateway with a slow clock would store objects that are already old. Dates are therefore raised to the group's cluster time. If no bucket needs the cluster time, it is unset and dates are left unchanged.
 
 use std::borrow::Cow;
 use tenfour_metadata_client::api::index::{IndexCommand, NewVersion};
 use tenfour_types::Retention;
 
-/// The command with no date before this time.
+/// Returns the command with any date before `now_ms` raised to `now_ms`.
 pub(in crate::state) fn clamp_dates(command: &IndexCommand, now_ms: u64) -> Cow<'_, IndexCommand> {
     if date_of(command).is_none_or(|date_ms| date_ms >= now_ms) {
         return Cow::Borrowed(command);

@@ -1,7 +1,6 @@
-//! Events that wait to be delivered: written by the change itself, so that none is lost, and in the order of changes.
+//! Outbox of event notifications. An event is written atomically with the change that causes it, so none is lost and they are in commit order.
 //!
-//! Each target has a backlog of its own, which is bounded: when nobody delivers them, its new events are dropped and counted, and those of other targets
-//! are not.
+//! Each target has its own bounded backlog. If it fills up, new events for that target are dropped and counted; other targets are unaffected.
 
 use super::IndexTxn;
 use crate::state::keys::{self, tag};
@@ -14,16 +13,16 @@ use tenfour_metadata_client::api::index::{
 };
 use tenfour_types::{Attributes, BucketId, Manifest, ObjectKey};
 
-/// Events of a group that wait for one target at most.
+/// Maximum number of pending events per target in one group.
 const BACKLOG_MAX: u64 = 100_000;
-/// Events that one command forgets.
+/// Maximum number of events that one command removes.
 const REMOVE_BATCH: usize = 4096;
-/// Most events of one answer.
+/// Maximum number of events per response.
 const PAGE_MAX: usize = 500;
-/// Longest error that is kept, characters.
+/// Maximum length of a stored error message, in characters.
 const ERROR_CHARS_MAX: usize = 500;
 
-/// What waits for whom.
+/// Backlog state of each target.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 struct Outbox {
     /// The number of the next event.
@@ -40,7 +39,7 @@ impl Outbox {
     }
 }
 
-/// Notes what happened to a version.
+/// Queues an event about a version, or counts it as dropped if the backlog is full.
 pub(super) fn enqueue(
     group: &mut IndexTxn<'_>,
     notification: EventNotification,
@@ -74,7 +73,7 @@ pub(super) fn enqueue(
     outbox.save(group)
 }
 
-/// Forgets what was delivered to a target, or given up; what is left of many, the next call does.
+/// Removes a target's delivered or abandoned events with numbers below `below`. Anything beyond `REMOVE_BATCH` is left for the next call.
 pub(super) fn acknowledge(
     group: &mut IndexTxn<'_>,
     target: &str,
@@ -94,13 +93,13 @@ pub(super) fn acknowledge(
         removed.push(key.to_vec());
         Ok(Scan::Continue)
     })?;
-    // Counted once, however often the command comes.
+    // Count only the events removed now, so that a repeated command does not count them twice.
     let dropped: BTreeSet<Vec<u8>> =
         dropped.iter().map(|number| keys::event(target, Some(*number))).collect();
     backlog.dropped += removed.iter().filter(|key| dropped.contains(*key)).count() as u64;
     backlog.waiting = backlog.waiting.saturating_sub(removed.len() as u64);
     backlog.delivered_below = backlog.delivered_below.max(below);
-    // Whoever is late may fail with what another has delivered.
+    // A late sender may report a failure for events that another has delivered, so an empty backlog keeps no error.
     let is_empty = backlog.waiting == 0;
     backlog.error = error.chars().take(if is_empty { 0 } else { ERROR_CHARS_MAX }).collect();
     let changed = *backlog != before;
@@ -111,7 +110,7 @@ pub(super) fn acknowledge(
     Ok(Ok(IndexDone::Done))
 }
 
-/// Forgets all that wait, but not how many there were: numbers go on.
+/// Removes all pending events, but keeps the counter so that event numbers are not reused.
 pub(super) fn clear(table: &mut dyn TableMut) -> Result<(), TableError> {
     let mut removed = Vec::new();
     rows::scan_prefix(table, Space::State, &[tag::EVENT], &[tag::EVENT], &mut |key, _| {
@@ -127,7 +126,7 @@ pub(super) fn clear(table: &mut dyn TableMut) -> Result<(), TableError> {
     Ok(())
 }
 
-/// The oldest that wait for a target.
+/// Returns the oldest pending events of a target.
 pub(super) fn page(table: &dyn Table, target: &str, limit: u32) -> Result<EventPage, TableError> {
     let backlogs = Outbox::load(table)?.backlogs;
     let (start, mut events) = (keys::event(target, None), Vec::new());

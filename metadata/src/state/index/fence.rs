@@ -1,4 +1,4 @@
-//! What group 0 decided, and how far the gateways are. Both only ever raise numbers.
+//! Applies fences from group 0 and watermarks from gateways. Both are monotonic.
 
 use super::release::{advance, release};
 use super::{IndexTxn, lease_row, malformed, reject, slots, split, usage, versions};
@@ -10,14 +10,14 @@ use tenfour_metadata_client::api::index::{
 };
 use tenfour_types::{CommandId, ConfigVersion, Epoch, LeaseId};
 
-/// Replies that one watermark forgets; the next one goes on.
+/// Maximum number of replies pruned per watermark; the next watermark continues.
 const REPLIES_PER_ROUND: usize = 8192;
-/// Leases that ended and whose replies are still known: a gateway that slept for so long learns no more what became of its commands.
+/// Number of ended leases whose replies are kept. A gateway that stalls for longer can no longer learn the outcome of its commands.
 const ENDED_LEASES_MAX: usize = 64;
-/// Epochs with moves that are kept for late commits.
+/// Number of epochs whose slot moves are kept for late commits.
 const MOVE_EPOCHS_MAX: usize = 256;
 
-/// Commits a decision. Fences come in the order of their numbers, none left out.
+/// Applies a fence. Fences must arrive in order and without gaps; duplicates are ignored.
 pub(super) fn apply(group: &mut IndexTxn<'_>, number: u64, fence: &Fence) -> Result<IndexReply, TableError> {
     if number <= group.head.fence {
         return Ok(Ok(IndexDone::Done));
@@ -33,7 +33,7 @@ pub(super) fn apply(group: &mut IndexTxn<'_>, number: u64, fence: &Fence) -> Res
         Fence::Config(version) => group.head.config = group.head.config.max(*version),
         Fence::Epoch(epoch) => group.head.epoch = group.head.epoch.max(*epoch),
         Fence::Moves { epoch, moves } => record_moves(group, number, *epoch, moves)?,
-        // They come with the founding: later ones come with splits.
+        // Only the initial assignment from bootstrap. Later ones arrive with splits.
         Fence::Slots(assignment) if slots::grouping_version(group.table)? == ConfigVersion(0) => {
             slots::SlotMap::new(group.head.group, assignment).save(group.table);
         }
@@ -42,7 +42,7 @@ pub(super) fn apply(group: &mut IndexTxn<'_>, number: u64, fence: &Fence) -> Res
         Fence::SplitCancelled { parent } => split::cancel(group, *parent)?,
         Fence::Split { parent: _, child, slots, since } => split::divide(group, *child, slots, *since)?,
         Fence::LeaseGranted(lease) => {
-            // It has read nothing yet, and what it will read is this state or a later one.
+            // The new lease has read nothing yet, and can only read this state or a later one.
             let watermark = Watermark { reads_below: group.at_index, ..Watermark::default() };
             let row = LeaseRow { ended: None, watermark, pruned_below: 0 };
             rows::put(group.table, Space::State, keys::lease(*lease), &row)?;
@@ -77,7 +77,7 @@ pub(super) fn apply(group: &mut IndexTxn<'_>, number: u64, fence: &Fence) -> Res
     Ok(Ok(IndexDone::Done))
 }
 
-/// Takes a gateway's progress.
+/// Advances a lease's watermark.
 pub(super) fn watermark(
     group: &mut IndexTxn<'_>,
     lease: LeaseId,
@@ -90,7 +90,7 @@ pub(super) fn watermark(
     row.watermark = Watermark {
         commands_below: from.commands_below.max(to.commands_below),
         stripes_below: from.stripes_below.max(to.stripes_below),
-        // Nobody can have read a state that is not there yet.
+        // No read can be ahead of the current log index.
         reads_below: from.reads_below.max(to.reads_below.min(group.at_index)),
     };
     let pruned = prune_replies(group, lease, &mut row)?;
@@ -101,7 +101,7 @@ pub(super) fn watermark(
     Ok(Ok(IndexDone::Done))
 }
 
-/// Removes replies below the watermark, and notes how far it came.
+/// Removes replies below the watermark and records the progress in `row`. Returns whether `row` changed.
 fn prune_replies(group: &mut IndexTxn<'_>, lease: LeaseId, row: &mut LeaseRow) -> Result<bool, TableError> {
     let below = row.watermark.commands_below;
     let from = row.pruned_below;
@@ -126,8 +126,7 @@ fn prune_replies(group: &mut IndexTxn<'_>, lease: LeaseId, row: &mut LeaseRow) -
     Ok(true)
 }
 
-/// From here on commits of the lease are refused, and its reads no longer count. Its replies stay known for a while, so that what
-/// it sent before is still answered by what became of it.
+/// Ends a lease: its commits are rejected from now on, and its reads no longer hold back releases. Its replies are kept for a while, so that retries of earlier commands still get their original outcome.
 fn end_lease(group: &mut IndexTxn<'_>, number: u64, lease: LeaseId) -> Result<(), TableError> {
     let mut all = rows::leases(group.table)?;
     let Some(row) = all.get_mut(&lease).filter(|row| row.ended.is_none()) else { return Ok(()) };
@@ -136,7 +135,7 @@ fn end_lease(group: &mut IndexTxn<'_>, number: u64, lease: LeaseId) -> Result<()
     let mut ended: Vec<(u64, LeaseId)> =
         all.iter().filter_map(|(&lease, row)| Some((row.ended?, lease))).collect();
     ended.sort_unstable();
-    // Those before it were taken care of when their time came.
+    // Older leases were released by earlier calls.
     if ended.len() > ENDED_LEASES_MAX {
         let oldest = ended.len() - ENDED_LEASES_MAX - 1;
         for &(_, lease) in ended.get(oldest..=oldest).unwrap_or_default() {

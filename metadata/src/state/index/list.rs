@@ -1,6 +1,6 @@
-//! LIST: a page of one group's keys in the order of their bytes, which is how S3 orders UTF-8.
+//! Lists a page of one group's keys in byte order, which is how S3 orders UTF-8 keys.
 //!
-//! Costs one seek for the page and one for each common prefix in it: the keys under a common prefix are jumped over, never read.
+//! Costs one seek per page plus one per common prefix: the keys under a common prefix are skipped, not read.
 
 use super::slots;
 use crate::state::keys;
@@ -9,7 +9,6 @@ use crate::table::{Scan, Space, Table, TableError};
 use tenfour_metadata_client::api::index::{ListEntry, ListPage, ListRequest};
 use tenfour_types::limits::LIST_KEYS_MAX;
 
-/// One page.
 pub(super) fn list(table: &dyn Table, request: &ListRequest) -> Result<ListPage, TableError> {
     let limit = (request.limit as usize).min(LIST_KEYS_MAX);
     let mut page = ListPage::default();
@@ -47,8 +46,7 @@ pub(super) fn list(table: &dyn Table, request: &ListRequest) -> Result<ListPage,
     }
 }
 
-/// Where the page begins: at the prefix, or after the entry that the last page ended with. An entry that is a common prefix of
-/// `after` was in an earlier page, or is not above it.
+/// Returns the page's start key: the prefix, or just past the last entry of the previous page. If `after` falls under a common prefix, that whole prefix is skipped, since it was already listed or does not sort after `after`.
 fn start_key(request: &ListRequest, delimiter: Option<&str>, key_prefix: &[u8]) -> Vec<u8> {
     let Some(after) = &request.after else { return key_prefix.to_vec() };
     let next_start = match common_prefix(after, &request.prefix, delimiter) {
@@ -62,7 +60,7 @@ fn start_key(request: &ListRequest, delimiter: Option<&str>, key_prefix: &[u8]) 
     next_start.max(key_prefix.to_vec())
 }
 
-/// What a key is rolled up into: up to and with the first delimiter after the prefix.
+/// Returns the common prefix that a key rolls up into: up to and including the first delimiter after `prefix`.
 pub(super) fn common_prefix<'a>(key: &'a str, prefix: &str, delimiter: Option<&str>) -> Option<&'a str> {
     let (delimiter, rest) = (delimiter?, key.strip_prefix(prefix)?);
     let at = rest.find(delimiter)?;

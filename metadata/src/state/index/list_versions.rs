@@ -1,6 +1,6 @@
-//! One page of all versions of one group's keys: current objects and kept versions, merged in the order of keys, the newest of a key first.
+//! Lists a page of one group's object versions. Merges current and noncurrent versions in key order, newest first within a key.
 //!
-//! Costs one seek in each for the page, and two for each common prefix in it: the versions under one are jumped over, but for a few that were read ahead.
+//! Costs one seek per cursor for the page, plus two per common prefix. The versions under a common prefix are skipped, except for a few that were read ahead.
 
 use super::list::common_prefix;
 use super::slots::{self, SlotMap};
@@ -13,12 +13,11 @@ use tenfour_metadata_client::api::index::{VersionEntry, VersionListEntry, Versio
 use tenfour_types::limits::LIST_KEYS_MAX;
 use tenfour_types::{Attributes, ObjectKey, VersionId, VersionRef};
 
-/// A page ends when it has grown to this, bytes: tags may be long.
+/// Size at which a page is truncated. Needed because tags can be long.
 const PAGE_BYTES: usize = 1 << 20;
-/// Rows that are read ahead where the next may be rolled up; more each time that they were not.
+/// Initial readahead in rows when the next key may roll up into a common prefix. It grows with each batch that does not.
 const INITIAL_READAHEAD: usize = 4;
 
-/// One page.
 pub(super) fn list(table: &dyn Table, request: &VersionsRequest) -> Result<VersionPage, TableError> {
     let limit = (request.limit as usize).min(LIST_KEYS_MAX);
     let mut page = VersionPage::default();
@@ -65,22 +64,22 @@ pub(super) fn list(table: &dyn Table, request: &VersionsRequest) -> Result<Versi
     Ok(page)
 }
 
-/// A row of either kind.
+/// A current or noncurrent version.
 struct Row {
-    /// Where it is in the table.
+    /// The row's key in the table.
     row_key: Vec<u8>,
     key: String,
     attributes: Attributes,
     head: ManifestHead,
 }
 
-/// Rows of one kind, in order, read ahead.
+/// Iterates in order over either current or noncurrent versions, with readahead.
 struct Cursor {
-    /// All of them begin with this.
+    /// Prefix shared by all row keys.
     key_prefix: Vec<u8>,
     start: Vec<u8>,
     buffered: VecDeque<Row>,
-    /// So many are read next.
+    /// Number of rows to read in the next batch.
     readahead: usize,
     is_done: bool,
     key_of: fn(&[u8]) -> Option<String>,
@@ -120,7 +119,7 @@ impl Cursor {
         Ok(self.buffered.front())
     }
 
-    /// Goes on from here, or from where it is when that is further.
+    /// Advances the cursor to `to`. Never moves backwards.
     fn seek(&mut self, to: Vec<u8>) {
         while self.buffered.front().is_some_and(|row| row.row_key < to) {
             self.buffered.pop_front();
@@ -134,9 +133,9 @@ struct Cursors<'a> {
     request: &'a VersionsRequest,
     current: Cursor,
     noncurrent: Cursor,
-    /// The key that the page before ended in, if it has versions still, and the newest of these.
+    /// The key in which the previous page ended, if it still has versions, and its newest version.
     resume_at: Option<(String, VersionId)>,
-    /// Others are left of a split.
+    /// Filters out rows left over from a split.
     owned_slots: Option<SlotMap>,
 }
 
@@ -157,7 +156,7 @@ impl<'a> Cursors<'a> {
         })
     }
 
-    /// Goes to where the page begins.
+    /// Positions both cursors at the start of the page.
     fn seek_to_start(&mut self, delimiter: Option<&str>) -> Result<(), TableError> {
         let request = self.request;
         let Some((key, version)) = &request.after else { return Ok(()) };
@@ -180,7 +179,7 @@ impl<'a> Cursors<'a> {
             }
         };
         let Some(after) = after else {
-            // Nobody knows where the null version was. Rather something twice than something not at all.
+            // The position of the deleted null version is unknown. Restart at the key: duplicates are better than omissions.
             self.current.seek(keys::object(bucket, key));
             self.noncurrent.seek(keys::noncurrent_of_key(bucket, key));
             return Ok(());
@@ -198,7 +197,7 @@ impl<'a> Cursors<'a> {
         Ok(())
     }
 
-    /// The next rows are those of other prefixes.
+    /// Skips all rows under `prefix`.
     fn skip_prefix(&mut self, prefix: &str) {
         let bucket = self.request.bucket;
         self.current.seek(keys::prefix_end(keys::object(bucket, prefix)));
@@ -206,7 +205,7 @@ impl<'a> Cursors<'a> {
         (self.current.readahead, self.noncurrent.readahead) = (INITIAL_READAHEAD, INITIAL_READAHEAD);
     }
 
-    /// The next version in order: a key's current object comes before those that are kept.
+    /// Returns the next version. A key's current version precedes its noncurrent ones.
     fn next(&mut self) -> Result<Option<Row>, TableError> {
         let noncurrent =
             self.noncurrent.peek(self.table, self.owned_slots.as_ref())?.map(|row| row.key.as_str());

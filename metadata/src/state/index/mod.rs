@@ -1,18 +1,10 @@
-//! Index groups: what one command does.
+//! State machine of the index groups.
 //!
-//! Each command passes the same gate: its lease lives, it was not decided before, it was authorised by the newest buckets and
-//! users. Then it is run, and its reply is recorded under its id, with what it changed, so that sent again it gets that reply
-//! and changes nothing.
+//! Every client command passes the same admission check: its lease is live, it has not been decided before, and it was authorised against the latest buckets and users. It is then run, and its reply is recorded under its id atomically with its changes, so a retry gets the same reply and changes nothing.
 //!
-//! **Which refusals are recorded.** Those that a later state could turn into a success: a precondition, a missing upload, a closed
-//! bucket (it may be reopened). Were they not, a second delivery could happen after its sender was told that it did not.
-//! Refusals that hold for ever for the same id are not, since the same envelope will always be refused: `StaleConfig` (versions only rise),
-//! `LeaseEnded` (a lease never comes back), `BelowWatermark`, `StaleEpoch`. Their sender sends again under a new id. Nor is `Moved`: the same command is sent again, to the group whose
-//! the key is now.
+//! **Which rejections are recorded.** Those that a later state could turn into a success: a failed precondition, a missing upload, a closed bucket (which may be reopened). Otherwise a duplicate could take effect after the sender was told that the command failed. Permanent rejections are not recorded, since the same envelope always gets them again: `StaleConfig` (versions only increase), `LeaseEnded` (a lease never comes back), `BelowWatermark` and `StaleEpoch`. The sender retries those under a new id. `Moved` is not recorded either: the same command is resent to the group that now owns the key.
 //!
-//! Fences and watermarks are not recorded either: they only ever raise numbers, so a repeated one changes nothing; nor is how far lifecycle is.
-//! Nor is what repair says of shards at home, which compares before it clears, nor the listing of stripes and the counting of what buckets hold, which
-//! go on from where they are, nor what is said of delivered events, which removes those below a number.
+//! Internal commands need no recorded reply. Fences, watermarks and lifecycle progress are monotonic. Repair clears overrides by compare-and-swap. The backfills of the stripe index and of bucket usage resume from their stored position. Event acknowledgements remove the events below a number.
 
 mod conditions;
 pub(super) mod dates;
@@ -55,7 +47,7 @@ use tenfour_metadata_client::api::index::{IndexCommand, IndexRejection, IndexRep
 use tenfour_types::bugs::{Bug, is_planted};
 use tenfour_types::{BucketId, CommandId, ConfigVersion, LeaseId, MetaGroupId, ObjectKey};
 
-/// Says which group the tables are of; once, before anything is applied. Every replica does it by itself, with the same result.
+/// Records which group the tables belong to. Must be called before anything is applied. Every replica does this locally, with the same result.
 pub fn init_index(table: &mut dyn TableMut, group: MetaGroupId) -> Result<(), TableError> {
     let head = GroupHead::load(table)?;
     if head == GroupHead::default() {
@@ -123,7 +115,7 @@ pub fn last_fence(table: &dyn Table) -> Result<u64, TableError> {
     Ok(GroupHead::load(table)?.fence)
 }
 
-/// The tables while one command is applied.
+/// State for applying one command to the tables.
 struct IndexTxn<'a> {
     table: &'a mut dyn TableMut,
     head: GroupHead,
@@ -135,7 +127,7 @@ enum Admission {
     Reply(IndexReply),
 }
 
-/// The gate: whether a command is to be run, or what it is answered without.
+/// Decides whether to run a command, or to return a recorded reply or a rejection instead.
 fn admit(
     table: &dyn Table,
     head: &GroupHead,
@@ -230,7 +222,7 @@ fn run(
     }
 }
 
-/// Refuses a key of another group, and a bucket that takes no commits.
+/// Rejects a key that belongs to another group, and a bucket that is closed or removed.
 fn check_bucket_and_key(
     group: &IndexTxn<'_>,
     (bucket, key): (BucketId, &ObjectKey),
@@ -240,7 +232,7 @@ fn check_bucket_and_key(
     }
     let owns_key = |slots: slots::SlotMap| slots.owns_key(bucket, key.as_str());
     if !slots::SlotMap::load(group.table, group.head.group)?.is_none_or(owns_key) {
-        // Earlier versions do not know the other refusal, and nothing is split while there are any.
+        // Older releases do not know `Moved`, and no group is split while any of them is running.
         let was_split = slots::grouping_version(group.table)? > ConfigVersion(0);
         let error =
             if was_split { IndexRejection::Moved } else { malformed("the key belongs to another group") };
@@ -254,7 +246,7 @@ fn malformed(what: &str) -> IndexRejection {
     IndexRejection::Malformed(what.to_owned())
 }
 
-/// Returns a refusal from a function that may also fail.
+/// Unwraps a check, or returns its rejection as `Ok(Err(..))`.
 macro_rules! reject {
     ($checked:expr) => {
         match $checked {

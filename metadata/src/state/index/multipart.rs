@@ -1,8 +1,6 @@
-//! Uploads: parts are committed as they arrive; Complete makes an ordered list of them the object, in one step.
+//! Multipart uploads. Parts are committed as they arrive, and Complete atomically turns an ordered list of them into the object.
 //!
-//! Parts stay in their own table, also after Complete: the object's manifest names them by number and version. An upload that was
-//! completed is remembered until the object that it became is let go, so that completing it again, also under another id
-//! (as clients do when the first answer was lost), gets the first reply.
+//! Parts stay in their own table after Complete: the object's manifest references them by number and version. A completed upload is remembered until its object is released, so a repeated Complete gets the original reply, even under a new command id (as when a client retries after a lost response).
 
 use super::object::CurrentObject;
 use super::release::release;
@@ -20,7 +18,6 @@ use tenfour_types::{
     Body, BucketId, CommandId, Manifest, ObjectKey, PartRef, StripeRow, UploadId, VersionId,
 };
 
-/// Begins an upload.
 pub(super) fn create(
     group: &mut IndexTxn<'_>,
     id: CommandId,
@@ -32,7 +29,7 @@ pub(super) fn create(
     Ok(Ok(IndexDone::Done))
 }
 
-/// Takes a part, in place of an earlier one of its number.
+/// Stores a part, replacing any earlier part with the same number.
 pub(super) fn put_part(
     group: &mut IndexTxn<'_>,
     id: CommandId,
@@ -63,8 +60,8 @@ pub(super) fn put_part(
     Ok(Ok(IndexDone::Done))
 }
 
-/// Makes the upload's parts the object; `new` says how that becomes a version of it.
-#[allow(clippy::too_many_arguments)] // The command, and where it is run.
+/// Turns the upload's parts into the object. `new` holds the versioning details, if any.
+#[allow(clippy::too_many_arguments)] // The command's fields, plus the transaction.
 pub(super) fn complete(
     group: &mut IndexTxn<'_>,
     id: CommandId,
@@ -135,7 +132,7 @@ pub(super) fn complete(
     Ok(Ok(done))
 }
 
-/// Lets the upload go.
+/// Aborts the upload and queues its parts for release.
 pub(super) fn abort(
     group: &mut IndexTxn<'_>,
     id: CommandId,
@@ -165,7 +162,7 @@ fn check_open(
     Ok(if open.is_some() { Ok(()) } else { Err(IndexRejection::NoSuchUpload) })
 }
 
-/// The numbers of the upload's parts that are not named, and the bytes of all, if those that are named are right.
+/// Validates the listed parts. Returns the numbers of the upload's unlisted parts, and the total size of all its parts.
 fn check_parts(
     group: &IndexTxn<'_>,
     upload: UploadId,

@@ -1,4 +1,4 @@
-//! Objects: PUT and DELETE, each with its precondition, in one step.
+//! Atomic PUT and DELETE of objects, with preconditions.
 
 use super::release::release;
 use super::{IndexTxn, check_bucket_and_key, conditions, malformed, reject, stripes, usage, versions};
@@ -10,8 +10,8 @@ use tenfour_metadata_client::api::index::{
 };
 use tenfour_types::{Attributes, Body, BucketId, CommandId, Manifest, ObjectKey, StripeRow};
 
-/// Makes `manifest` the object; `new` says how it becomes a version of it.
-#[allow(clippy::too_many_arguments)] // The command, and where it is run.
+/// Stores `manifest` as the object. `new` holds the versioning details, if any.
+#[allow(clippy::too_many_arguments)] // The command's fields, plus the transaction.
 pub(super) fn put(
     group: &mut IndexTxn<'_>,
     id: CommandId,
@@ -33,7 +33,7 @@ pub(super) fn put(
     reject!(current.satisfies(precondition));
     let admitted = reject!(stripes::check(group, id, lease, manifest.size, extents, stripes)?);
 
-    // The rows are written before anything is let go: that may change the same ones.
+    // Write the stripe rows before releasing anything, because a release may modify the same rows.
     let Some(new) = new else {
         reject!(current.check_replaceable(group)?);
         reject!(usage::check_quota(group.table, object.0, current.usage(), Usage::object(manifest.size))?);
@@ -65,7 +65,7 @@ pub(super) fn delete(
     Ok(Ok(IndexDone::Deleted { existed }))
 }
 
-/// The object as it is before a command.
+/// The object's state before a command.
 pub(super) struct CurrentObject {
     key: Vec<u8>,
     attributes: Attributes,
@@ -86,12 +86,11 @@ impl CurrentObject {
         conditions::satisfies(self.row.as_ref().map(|(head, _)| head), precondition)
     }
 
-    /// What it holds.
     pub(super) fn usage(&self) -> Usage {
         self.row.as_ref().map_or(Usage::default(), |(head, _)| Usage::object(head.size))
     }
 
-    /// Refuses a command that knows of no versions where it would destroy one that is kept, or locked.
+    /// Rejects an unversioned command that would destroy a non-null or locked version.
     pub(super) fn check_replaceable(
         &self,
         group: &IndexTxn<'_>,
@@ -102,7 +101,7 @@ impl CurrentObject {
         versions::check_lock(group, &self.attributes, false)
     }
 
-    /// Puts the new version, or none, in its place; the old one goes to the past, and is let go when nobody reads it.
+    /// Replaces the object with `new`, or deletes it. The old version moves to `Space::Past`, and is released once no reader needs it.
     pub(super) fn replace(
         self,
         group: &mut IndexTxn<'_>,

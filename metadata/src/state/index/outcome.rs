@@ -1,9 +1,6 @@
-//! What became of a stripe, for those who hold its shards and want to know whether anybody needs them.
+//! Reports the state of stripes, so that nodes can tell whether their shards are still needed.
 //!
-//! Invariant: [`StripeState::Garbage`] is for ever. It is said only of a stripe without a row that no commit can bring back: its lease has
-//! ended, so that every commit under it is refused, or its number is below the lease's watermark, so that a commit which names it
-//! again is (`stripes::check`). What this group knows nothing of is never called gone. Of a stripe that is named by a group which was split, it holds for this group's
-//! keys alone: only when all groups of the family say so is the stripe gone.
+//! Invariant: [`StripeState::Garbage`] is final. It is reported only for a stripe that has no row and can never be committed: either its lease has ended, or its number is below the lease's watermark (`stripes::check`). A stripe that this group knows nothing about is never reported as garbage. If the stripe's original group was split, the result covers only this group's keys: the stripe is garbage only when that group and all its descendants say so.
 
 use super::slots;
 use crate::state::rows::{self, GroupHead, LeaseRow};
@@ -12,7 +9,7 @@ use std::collections::BTreeMap;
 use tenfour_metadata_client::api::index::{STRIPE_STATES_MAX, StripeState};
 use tenfour_types::{LeaseId, StripeId, StripeRow};
 
-/// The fates of stripes, in their order.
+/// Returns the state of each stripe, in request order.
 pub(super) fn stripe_states(table: &dyn Table, stripes: &[StripeId]) -> Result<Vec<StripeState>, TableError> {
     if stripes.is_empty() {
         return Ok(Vec::new());
@@ -31,14 +28,14 @@ pub(super) fn stripe_states(table: &dyn Table, stripes: &[StripeId]) -> Result<V
     stripes.iter().take(STRIPE_STATES_MAX).map(outcome).collect()
 }
 
-/// What became of a stripe without a row.
+/// Returns the state of a stripe that has no row.
 pub(super) fn state_without_row(leases: &BTreeMap<LeaseId, LeaseRow>, stripe: StripeId) -> StripeState {
     match leases.get(&stripe.lease) {
         Some(lease) if lease.ended.is_some() || stripe.counter < lease.watermark.stripes_below => {
             StripeState::Garbage
         }
         Some(_) => StripeState::Undecided,
-        // Leases are numbered in their order: one that ended so long ago that it was forgotten has later ones.
+        // Lease ids increase, so an unknown lease below the newest one ended long ago and was pruned.
         None if leases.last_key_value().is_some_and(|(newest, _)| stripe.lease < *newest) => {
             StripeState::Garbage
         }

@@ -1,11 +1,8 @@
-//! Shards that are not at home: which stripes have any, and how their overrides go once repair has brought them there.
+//! Overrides: finds the stripes with shards away from home, and clears their overrides once repair has moved the shards home.
 //!
-//! Invariant: a stripe has a mark exactly while its row has overrides (rows of an older release have theirs without one, until
-//! they change); so those few are found without a look at all the others.
+//! Invariant: a stripe has a mark exactly while its row has overrides, so these few stripes can be found without a full scan. (Rows written by an older release have no mark until they next change.)
 //!
-//! An override is cleared by compare-and-swap: only the one that repair has seen, and only while home is where repair has stored
-//! the shard. That is what the epoch says: a slot that has moved since has another home, whose own repair began after this
-//! group had committed the move, and so will find the row.
+//! An override is cleared by compare-and-swap: only if it is the one that repair saw, and only if the shard's home is still where repair stored it. The epoch establishes the latter. A slot that has moved since has a new home, whose repair started after this group committed the move, and will therefore find the row.
 
 use super::{IndexTxn, malformed, secondary_index, stripes};
 use crate::state::keys::{self, tag};
@@ -48,7 +45,7 @@ pub(super) fn clear(
     Ok(Ok(IndexDone::Done))
 }
 
-/// Names the targets that shards went to which are still away from home. One that is closed takes none, and what is home by now stays so.
+/// Points overrides at new targets, for shards that moved but are still away from home. Skips closed targets, and overrides that have changed or been cleared since.
 pub(super) fn relocate(
     group: &mut IndexTxn<'_>,
     shards: &[(DisplacedShard, TargetId)],
@@ -69,7 +66,7 @@ pub(super) fn relocate(
     Ok(Ok(IndexDone::Done))
 }
 
-/// Rows that have overrides.
+/// Returns a page of the stripe rows that have overrides.
 pub(super) fn list(
     table: &dyn Table,
     after: Option<StripeId>,

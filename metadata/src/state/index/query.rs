@@ -1,4 +1,4 @@
-//! What can be read in an index group. Every answer is bounded, in rows and so in bytes.
+//! Queries of an index group. Every response is bounded in rows, and therefore in bytes.
 
 use super::{
     events, lifecycle, list, list_versions, outcome, overrides, release, repack, secondary_index, slots,
@@ -18,20 +18,20 @@ use tenfour_types::{
     VersionId, VersionRef,
 };
 
-/// The header of an upload that its listing shows.
+/// An upload header that listings include.
 const STORAGE_CLASS: &str = "x-amz-storage-class";
 /// The header with an upload's initiator and grants.
 const ACL: &str = "x-amz-access-control-policy";
-/// Listings leave out a longer [`ACL`], so that a full page fits into a message.
+/// Listings omit a longer [`ACL`], so that a full page fits into a message.
 const LISTED_ACL_BYTES_MAX: usize = 1024;
 
-/// Answers a query from a view; `applied` is the log index of the view.
+/// Executes a query on a view of the tables; `applied` is the view's log index.
 pub fn query_index(
     table: &dyn Table,
     applied: u64,
     query: &IndexQuery,
 ) -> Result<IndexResponseAt, TableError> {
-    // Under the numbers that no bucket can have there are rows of other kinds.
+    // Invalid bucket ids are key prefixes of other kinds of rows, which must not be returned.
     let is_invalid_bucket = bucket_of(query).is_some_and(|bucket| !keys::is_bucket(bucket));
     let response =
         if is_invalid_bucket { execute(&MemoryTable::default(), query)? } else { execute(table, query)? };
@@ -128,7 +128,7 @@ fn object(
     row.map(|row| view(table, row, range)).transpose()
 }
 
-/// The same, of one part.
+/// Like `object`, for a single part.
 fn object_part(
     table: &dyn Table,
     (bucket, key): (BucketId, &ObjectKey),
@@ -185,7 +185,7 @@ fn part_view(table: &dyn Table, row: VersionRow, number: u32) -> Result<ObjectVi
     Ok(ObjectView { manifest: Manifest { body, ..view.manifest }, ..view })
 }
 
-/// A version by the command that made it: the current one, a kept one if its id is known, or one of the past.
+/// Finds a manifest by the command that created it: the current version, a noncurrent one, or a replaced one that is still readable.
 fn version_of(
     table: &dyn Table,
     (bucket, key): (BucketId, &ObjectKey),
@@ -194,7 +194,7 @@ fn version_of(
 ) -> Result<Option<Manifest>, TableError> {
     let current = VersionRow::get(table, &keys::object(bucket, key.as_str()))?;
     let noncurrent = || match id {
-        // It may have begun to be read before the bucket kept versions.
+        // The read may have started before versioning was enabled on the bucket.
         None => {
             let null = versions::find(table, (bucket, key), Some(VersionRef::Null))?;
             Ok(null.map(|found| found.row))
@@ -230,14 +230,14 @@ fn object_parts(
     Ok(page)
 }
 
-/// The row of a part that a manifest names.
+/// Returns the row of a part that a manifest references.
 pub(super) fn part_row(table: &dyn Table, upload: UploadId, part_ref: &PartRef) -> Result<Part, TableError> {
     let row: Option<Part> = rows::get(table, Space::Parts, &keys::part(upload, part_ref.number))?;
     row.filter(|row| row.version == part_ref.version)
         .ok_or_else(|| TableError::Corrupt(format!("part {} of {upload} is missing", part_ref.number)))
 }
 
-/// The first segments that overlap a range of object bytes.
+/// Returns up to `SEGMENTS_MAX` segments that overlap a byte range of the object.
 fn segments(table: &dyn Table, manifest: &Manifest, range: (u64, u64)) -> Result<Vec<Segment>, TableError> {
     let mut found = SegmentCollector { table, range, offset: 0, found: Vec::new() };
     match &manifest.body {
@@ -261,7 +261,7 @@ fn segments(table: &dyn Table, manifest: &Manifest, range: (u64, u64)) -> Result
 struct SegmentCollector<'a> {
     table: &'a dyn Table,
     range: (u64, u64),
-    /// Object bytes before the next extent.
+    /// Object offset of the next extent.
     offset: u64,
     found: Vec<Segment>,
 }
@@ -322,7 +322,7 @@ fn uploads(
             return Ok(Scan::Stop);
         }
         let mut view = upload_view(key, value)?;
-        // A page of all headers could exceed a message, and listings show no other.
+        // Drop the headers that listings do not show: with them, a page could exceed the message size.
         view.headers.0.retain(|(name, value)| {
             name == STORAGE_CLASS || (name == ACL && value.len() <= LISTED_ACL_BYTES_MAX)
         });

@@ -1,8 +1,6 @@
-//! Letting go: what was replaced at a log index stays readable until every gateway's reads from before that index have ended,
-//! and then its parts and its stripes' bytes are given back.
+//! Deferred release. Data replaced at a log index stays readable until all gateways have finished the reads they started before that index. Then its parts and stripe bytes are freed.
 //!
-//! The work of one command is bounded: what is left is done by the commands that follow. Each command that releases something also lets
-//! go a little more than one such thing, so the queue cannot grow without end between watermarks.
+//! The work per command is bounded, and later commands do the rest. Each command that queues an item also frees slightly more than one item's worth of rows, so the queue cannot grow without bound between watermarks.
 
 use super::{IndexTxn, stripes};
 use crate::state::keys::{self, tag, upload_tag};
@@ -11,12 +9,12 @@ use crate::table::{Scan, Space, Table, TableError};
 use tenfour_metadata_client::api::index::PendingRelease;
 use tenfour_types::{Body, CommandId, Extent, LeaseId, UploadId};
 
-/// Rows that one fence or watermark lets go (one large part more, at most).
+/// Rows freed per fence or watermark. May be exceeded by one large part.
 const ROWS_PER_ROUND: usize = 256;
-/// Rows that a command lets go which releases something itself.
+/// Rows freed by each command that queues a release.
 const ROWS_PER_COMMAND: usize = 4;
 
-/// Notes what is to be let go; `ordinal` tells several of one command apart.
+/// Queues an item for release. `ordinal` distinguishes several items of one command.
 pub(super) fn release(
     group: &mut IndexTxn<'_>,
     id: CommandId,
@@ -28,11 +26,11 @@ pub(super) fn release(
     drain(group, ROWS_PER_COMMAND)
 }
 
-/// Recomputes how far things may be let go, after a watermark or the end of a lease, and lets some go.
+/// Recomputes the release floor after a watermark or the end of a lease, and frees a batch of rows.
 pub(super) fn advance(group: &mut IndexTxn<'_>) -> Result<(), TableError> {
     let leases = rows::leases(group.table)?;
     let live = leases.values().filter(|lease| lease.ended.is_none());
-    // Without any reader, everything up to now may go.
+    // With no live lease there are no readers, so everything so far can be freed.
     let floor = live.map(|lease| lease.watermark.reads_below).min().unwrap_or(group.at_index);
     if floor > group.head.floor {
         group.head.floor = floor;
@@ -63,7 +61,7 @@ fn drain(group: &mut IndexTxn<'_>, mut budget: usize) -> Result<(), TableError> 
     Ok(())
 }
 
-/// The first thing that may go.
+/// Returns the oldest queued item, if it is at or below the floor.
 fn next_releasable(group: &IndexTxn<'_>) -> Result<Option<(Vec<u8>, u64, ReleasedRow)>, TableError> {
     let mut found = None;
     let start = group.head.released_from.to_be_bytes();
@@ -78,7 +76,7 @@ fn next_releasable(group: &IndexTxn<'_>) -> Result<Option<(Vec<u8>, u64, Release
     Ok(found)
 }
 
-/// The oldest thing that was replaced and has not been let go yet.
+/// Returns the oldest item that is still queued for release.
 pub(super) fn oldest_pending(table: &dyn Table) -> Result<Option<PendingRelease>, TableError> {
     let (head, mut since) = (GroupHead::load(table)?, None);
     table.scan(Space::Released, &head.released_from.to_be_bytes(), &mut |key, _| {
@@ -88,7 +86,7 @@ pub(super) fn oldest_pending(table: &dyn Table) -> Result<Option<PendingRelease>
     Ok(since.map(|since| PendingRelease { since, is_releasable: since <= head.floor }))
 }
 
-/// Lets go as much as the budget allows; what is left, if anything.
+/// Frees as much of the item as the budget allows, and returns the remainder, if any.
 fn free(
     group: &mut IndexTxn<'_>,
     row: ReleasedRow,
@@ -183,7 +181,7 @@ fn free_upload(
     Ok(if *budget == 0 { Some(0) } else { None })
 }
 
-/// A part goes whole: its extents number a few hundred at most.
+/// Frees a part in one step: it has at most a few hundred extents.
 fn free_part(group: &mut IndexTxn<'_>, key: &[u8], budget: &mut usize) -> Result<(), TableError> {
     let part: Option<tenfour_metadata_client::api::index::Part> = rows::get(group.table, Space::Parts, key)?;
     for extent in part.iter().flat_map(|part| &part.extents) {

@@ -1,5 +1,4 @@
-//! Small objects that would lie better in a stripe with others: which they are, and how the bytes of one come to lie elsewhere. What clients see of
-//! it stays as it is.
+//! Repacking of small objects: finds those that would be better stored in a shared stripe, and rebinds them to new extents. Clients see no change.
 
 use super::release::release;
 use super::versions::{self, FoundVersion};
@@ -14,15 +13,15 @@ use tenfour_types::{
     Body, BucketId, CommandId, EncryptionKind, Extent, ObjectKey, StripeRow, VersionRef, shard_bytes,
 };
 
-/// Rows that one query looks at, at most.
+/// Maximum number of rows scanned per query.
 const ROWS_MAX: u32 = 1000;
-/// In a full stripe an object lies in no more shards than this.
+/// Maximum number of shards that a small object spans in a full stripe.
 const SHARDS_MAX: u32 = 2;
-/// With others it takes less disk than so many times its bytes, and this.
+/// A well-packed object uses at most this multiple of its size on disk, plus `DISK_BYTES_SLACK`.
 const DISK_FACTOR_MAX: u64 = 3;
 const DISK_BYTES_SLACK: u64 = 16 << 10;
 
-/// Looks through the next rows.
+/// Scans the next rows for repacking candidates.
 pub(super) fn find(
     table: &dyn Table,
     after: Option<&[u8]>,
@@ -38,11 +37,11 @@ pub(super) fn find(
             return Ok(Scan::Stop);
         }
         (rows, last) = (rows + 1, Some(at.to_vec()));
-        // The others say which version is null.
+        // `parse_version` skips the rows that only point to a key's null version.
         let is_owned = owned_slots.as_ref().is_none_or(|owned_slots| owned_slots.owns_row(at));
         if let Some((bucket, key)) = keys::parse_version(at).filter(|_| is_owned) {
             let VersionRow { attributes, manifest } = VersionRow::decode(value)?;
-            // Nobody else has the key of such an object.
+            // Skip SSE-C objects: only the client has their key.
             let is_sse_c =
                 attributes.encryption.is_some_and(|encryption| encryption.kind == EncryptionKind::Customer);
             if let Body::Extents(extents) = manifest.body
@@ -67,7 +66,7 @@ pub(super) fn find(
     Ok(page)
 }
 
-/// Whether it lies in many shards, or its part of the stripe's disk, by what lives there, is large.
+/// Whether the object spans too many shards, or its share of the stripe's disk space (by live bytes) is too large.
 fn is_poorly_packed(Extent { offset, bytes, .. }: &Extent, row: &StripeRow) -> bool {
     let shard_bytes = shard_bytes(row.data_bytes as usize);
     let shard_of = |at: u32| at / shard_bytes as u32;
@@ -77,7 +76,7 @@ fn is_poorly_packed(Extent { offset, bytes, .. }: &Extent, row: &StripeRow) -> b
     shards > SHARDS_MAX || disk > DISK_FACTOR_MAX * u64::from(*bytes) + DISK_BYTES_SLACK
 }
 
-/// Has the bytes of a version lie elsewhere, if they are where they were read.
+/// Rebinds a version to the extents `to`, provided that it still has the extents `from`.
 pub(super) fn repack(
     group: &mut IndexTxn<'_>,
     id: CommandId,
@@ -98,7 +97,7 @@ pub(super) fn repack(
     admitted.write(group.table)?;
     row.manifest.body = Body::Extents(to.to_vec());
     row.put(group.table, row.key_at(object, is_current))?;
-    // Who began to read it before finds them there until then.
+    // The old extents stay readable until reads that started earlier have finished.
     release(group, id, 0, Released::Extents(from.to_vec()))?;
     Ok(Ok(IndexDone::Done))
 }

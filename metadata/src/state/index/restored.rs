@@ -1,7 +1,6 @@
-//! An index group after its state was restored: its rows are made to say where the disks really hold their shards.
+//! Adjusts a restored index group, so that its rows point to where the shards actually are.
 //!
-//! Shards that were moved between the backup and the loss are where the restored map does not look for them. What was written since has no
-//! row, and is told apart from what the table had let go when it was backed up.
+//! Shards that moved between the backup and the loss are not where the restored map expects them. Stripes written since the backup have no row, and must be distinguished from those already released at the time of the backup.
 
 use super::outcome::state_without_row;
 use super::secondary_index;
@@ -10,7 +9,7 @@ use crate::table::{Space, Table, TableError, TableMut};
 use tenfour_metadata_client::api::index::StripeState;
 use tenfour_types::{Override, StripeId, StripeRow};
 
-/// Says where a stripe's shards are that are not at home.
+/// Replaces a stripe's overrides.
 pub fn relocate(
     table: &mut dyn TableMut,
     row: &StripeRow,
@@ -21,7 +20,7 @@ pub fn relocate(
     rows::put(table, Space::Stripes, row.id.to_bytes().to_vec(), &relocated)
 }
 
-/// Whether a stripe without a row was given up or let go before the state was backed up, so that it is garbage and not news.
+/// Whether a stripe without a row was abandoned or released before the backup, and so is garbage rather than newer data.
 pub fn was_decided(table: &dyn Table, stripe: StripeId) -> Result<bool, TableError> {
     Ok(state_without_row(&rows::leases(table)?, stripe) == StripeState::Garbage)
 }

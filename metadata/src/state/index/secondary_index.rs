@@ -1,7 +1,6 @@
-//! The secondary index of the stripe table: whoever looks after a disk finds the stripes that concern it without a look at all the others.
+//! Secondary index of the stripe table, which lets a node find the stripes of a disk without a full scan.
 //!
-//! Invariant: once [`ListStripes`](tenfour_metadata_client::api::IndexCommand::ListStripes) has come through the table, it names exactly the rows that are there. From its
-//! first command on every change of a row changes the index too. Before that there is none: an older replica would not keep it.
+//! Invariant: once [`ListStripes`](crate::api::IndexCommand::ListStripes) has covered the whole table, the index matches the rows exactly. From the first such command on, every row change also updates the index. Before that there is no index, because an older replica would not maintain it.
 
 use super::IndexTxn;
 use crate::state::keys::{self, tag};
@@ -10,10 +9,10 @@ use crate::table::{Scan, Space, Table, TableError, TableMut};
 use tenfour_metadata_client::api::index::{IndexDone, IndexReply, STRIPES_MAX, StripePage, StripeSelector};
 use tenfour_types::{GroupId, StripeId, StripeRow};
 
-/// Stripes of one selector that are looked at first: of many selectors a few each fill a page.
+/// Minimum initial number of stripes scanned per selector. With many selectors, a few each fill a page.
 const PER_SELECTOR_MIN: usize = 16;
 
-/// What a row is found by.
+/// Returns the selectors under which a row is indexed.
 fn selectors_of(row: &StripeRow) -> Vec<StripeSelector> {
     let overrides = row.overrides.iter();
     let overrides = overrides.flat_map(|overrides| {
@@ -29,17 +28,17 @@ fn selectors_of(row: &StripeRow) -> Vec<StripeSelector> {
     selectors
 }
 
-/// How far the table is listed: up to a stripe, or all of it (`None` within); nothing when that has not begun.
+/// Returns the backfill progress: `None` if not started, `Some(None)` if complete, otherwise the last stripe indexed.
 fn indexed_upto(table: &dyn Table) -> Result<Option<Option<StripeId>>, TableError> {
     rows::get(table, Space::State, &keys::state(tag::STRIPE_INDEX_PROGRESS))
 }
 
-/// Whether stripes can be asked for by selector.
+/// Whether stripes can be queried by selector.
 pub fn is_stripe_index_complete(table: &dyn Table) -> Result<bool, TableError> {
     Ok(indexed_upto(table)? == Some(None))
 }
 
-/// Marks a row that is about to be written, or takes the mark of what it was away.
+/// Sets the override mark if the new row has overrides, and removes it if only the old row had any.
 fn update_override_mark(
     table: &mut dyn TableMut,
     before: Option<&StripeRow>,
@@ -56,7 +55,7 @@ fn update_override_mark(
     }
 }
 
-/// A row is about to be written, changed or removed.
+/// Updates the index for a stripe row that is about to be inserted, changed or removed.
 pub(super) fn update(
     table: &mut dyn TableMut,
     before: Option<&StripeRow>,
@@ -77,7 +76,7 @@ pub(super) fn update(
     Ok(())
 }
 
-/// Lists the next rows of a table that was begun without lists.
+/// Indexes the next batch of rows of a table that predates the index.
 pub(super) fn backfill(group: &mut IndexTxn<'_>, limit: u32) -> Result<IndexReply, TableError> {
     let upto = match indexed_upto(group.table)? {
         Some(None) => return Ok(Ok(IndexDone::Done)),
@@ -94,7 +93,7 @@ pub(super) fn backfill(group: &mut IndexTxn<'_>, limit: u32) -> Result<IndexRepl
     Ok(Ok(IndexDone::Done))
 }
 
-/// The rows of some selectors; `None` as long as not all are listed.
+/// Returns the rows that match the selectors, or `None` while the index is incomplete.
 pub(super) fn rows_at(
     table: &dyn Table,
     selectors: &[StripeSelector],
@@ -111,7 +110,7 @@ pub(super) fn rows_at(
     Ok(Some(StripePage { items: found?, up_to: upto }))
 }
 
-/// The ids of the stripes of some placement groups, without a look at their rows; `None` as long as not all are listed.
+/// Returns the stripe ids of the placement groups without reading their rows, or `None` while the index is incomplete.
 pub(super) fn ids_of(
     table: &dyn Table,
     groups: &[GroupId],
@@ -130,7 +129,7 @@ pub(super) fn ids_of(
     Ok(Some(StripePage { items: found.into_iter().filter_map(of_group).collect(), up_to: upto }))
 }
 
-/// What some selectors list after one stripe and up to another, in the order of ids: about `most`.
+/// Returns about `limit` index entries for the selectors, with ids in `(after, upto]`, sorted by id.
 fn scan_range(
     table: &dyn Table,
     selectors: &[StripeSelector],
@@ -144,7 +143,7 @@ fn scan_range(
     let mut per_selector = (2 * limit / selectors.len().max(1)).clamp(PER_SELECTOR_MIN.min(limit), limit);
     loop {
         let mut page = scan_selectors(table, &selectors, (after, upto), per_selector)?;
-        // Most of the selectors may find nothing: then a few each are not enough.
+        // If most selectors are empty, a few entries each do not fill the page: retry with more.
         if page.up_to.is_some() && page.items.len() < limit / 2 && per_selector < limit {
             per_selector = (4 * per_selector).min(limit);
             continue;
@@ -160,7 +159,7 @@ fn scan_range(
     }
 }
 
-/// The same of at most `each` of a selector: complete up to the first that one was left at.
+/// Scans at most `per_selector` entries per selector. The result is complete up to the lowest id at which a selector was cut off.
 fn scan_selectors(
     table: &dyn Table,
     selectors: &[StripeSelector],
@@ -199,7 +198,7 @@ fn scan_selectors(
     Ok(StripePage { items: found, up_to: cutoff })
 }
 
-/// Whether the lists name exactly the rows that are there, as far as there are lists.
+/// Whether the index matches the rows exactly. During the backfill, checks only that it has no stale entries.
 #[cfg(any(test, feature = "fuzzing"))]
 pub fn is_stripe_index_consistent(table: &dyn Table) -> Result<bool, TableError> {
     let Some(upto) = indexed_upto(table)? else { return Ok(true) };

@@ -1,4 +1,4 @@
-//! Which keys are a group's own: those of the slots that group 0 has given it.
+//! Key ownership: a group owns the keys in the slots that group 0 has assigned to it.
 
 use crate::state::keys::{self, tag};
 use crate::state::rows;
@@ -6,15 +6,15 @@ use crate::table::{Space, Table, TableError};
 use serde::{Deserialize, Serialize};
 use tenfour_types::{BucketId, ConfigVersion, MetaGroupId, key_slot};
 
-/// The group of each slot, as this group was fenced to it.
+/// The group of each key slot, as of this group's last fence.
 pub(super) struct SlotMap {
     group: MetaGroupId,
-    /// Two bytes each.
+    /// One big-endian `u16` group id per slot.
     groups: Vec<u8>,
 }
 
 impl SlotMap {
-    /// `None` where group 0 has not said yet: then all keys are the group's own.
+    /// Returns `None` if group 0 has not assigned the slots yet; the group then owns all keys.
     pub(super) fn load(table: &dyn Table, group: MetaGroupId) -> Result<Option<Self>, TableError> {
         let groups = table.get(Space::State, &keys::state(tag::SLOTS))?;
         Ok(groups.map(|groups| Self { group, groups }))
@@ -28,7 +28,6 @@ impl SlotMap {
         table.put(Space::State, keys::state(tag::SLOTS), self.groups.clone());
     }
 
-    /// Whether a slot is the group's own.
     pub(super) fn owns(&self, slot: u16) -> bool {
         let at = usize::from(slot) * 2;
         self.groups.get(at..at + 2) == Some(&self.group.0.to_be_bytes())
@@ -38,19 +37,19 @@ impl SlotMap {
         self.owns(key_slot(bucket, key))
     }
 
-    /// The same, of a row among the objects.
+    /// Whether the group owns a row of the objects table.
     pub(super) fn owns_row(&self, row: &[u8]) -> bool {
         keys::parse_bucket_and_key(row).is_none_or(|(bucket, key)| self.owns_key(bucket, &key))
     }
 
-    /// The same, of a row among the uploads.
+    /// Whether the group owns a row of the uploads table.
     pub(super) fn owns_upload(&self, row: &[u8]) -> bool {
         let parsed = keys::bucket_of_upload(row).zip(keys::parse_upload(row));
         parsed.is_none_or(|(bucket, (key, _))| self.owns_key(bucket, &key))
     }
 }
 
-/// What tells a group's own rows from others, as long as it has any others since a split.
+/// Returns a filter for the group's own rows, as long as rows left over from a split remain.
 pub(super) fn ownership_filter(table: &dyn Table) -> Result<Option<SlotMap>, TableError> {
     if table.get(Space::State, &keys::state(tag::TRIM))?.is_none() {
         return Ok(None);
@@ -58,12 +57,12 @@ pub(super) fn ownership_filter(table: &dyn Table) -> Result<Option<SlotMap>, Tab
     SlotMap::load(table, rows::GroupHead::load(table)?.group)
 }
 
-/// The version of the config since which the groups are those that this one knows; 0 before the first split.
+/// Returns the config version of the last split that this group knows of; 0 before the first split.
 pub(super) fn grouping_version(table: &dyn Table) -> Result<ConfigVersion, TableError> {
     Ok(rows::get(table, Space::State, &keys::state(tag::GROUPING_VERSION))?.unwrap_or_default())
 }
 
-/// Whether a stripe of this name may have a row here: one of the group itself, or of one that it came out of.
+/// Whether stripes created in `origin` may have rows here: `origin` is this group or one of its ancestors.
 pub(super) fn may_hold_stripes_of(
     table: &dyn Table,
     group: MetaGroupId,
@@ -72,17 +71,17 @@ pub(super) fn may_hold_stripes_of(
     Ok(origin == group || ancestors(table)?.contains(&origin))
 }
 
-/// The groups that this one came out of.
+/// Returns the groups from which this one was split, directly or indirectly.
 pub(super) fn ancestors(table: &dyn Table) -> Result<Vec<MetaGroupId>, TableError> {
     Ok(rows::get(table, Space::State, &keys::state(tag::ANCESTORS))?.unwrap_or_default())
 }
 
-/// Keys that are about to leave the group.
+/// Keys that a pending split will move out of the group.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) struct LeavingKeys {
-    /// The group whose they will be.
+    /// The group that will own them.
     pub(super) child: MetaGroupId,
-    /// Their slots, in order.
+    /// Their slots, sorted.
     pub(super) slots: Vec<u16>,
 }
 
@@ -91,7 +90,7 @@ impl LeavingKeys {
         rows::get(table, Space::State, &keys::state(tag::LEAVING))
     }
 
-    /// Whether a key leaves.
+    /// Whether the split moves this key.
     pub(super) fn has_key(&self, bucket: BucketId, key: &str) -> bool {
         self.slots.binary_search(&key_slot(bucket, key)).is_ok()
     }

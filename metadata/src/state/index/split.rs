@@ -1,10 +1,8 @@
-//! Splits: half of a group's keys become those of a new one, and both begin with all rows of the group as it was then.
+//! Group splits: half of a group's keys move to a new group, and both start with all rows that the parent had at that point.
 //!
-//! The fence [`Fence::Split`](tenfour_metadata_client::api::index::Fence::Split) divides them. Every replica has a copy of the group's tables that takes the same entries, up to that one:
-//! [`split_off`] makes the new group's of them. From there on each group removes the rows of the other's keys.
+//! The split takes effect at the fence [`Fence::Split`](crate::api::index::Fence::Split). Every replica keeps a copy of the parent's tables that applies the same entries up to that fence, and [`split_off`] turns the copy into the child's tables. Afterwards each group removes the rows of the other's keys.
 //!
-//! **Stripes** may hold objects of both. So both have rows of them, under the name that the stripe has, which is the parent's. A shard is garbage when no row of
-//! either needs it: whoever asks what became of a stripe asks the whole family.
+//! **Stripes** may hold objects of both groups. Both then have a row for the stripe, under its original id, which names the parent. A shard is garbage only when neither group needs it, so stripe state queries go to the parent and all its descendants.
 
 use super::release::release;
 use super::slots::{self, LeavingKeys, SlotMap};
@@ -18,19 +16,19 @@ use tenfour_metadata_client::api::index::{IndexDone, IndexReply, STRIPES_MAX};
 use tenfour_types::limits::KEY_SLOTS;
 use tenfour_types::{Body, ConfigVersion, MetaGroupId};
 
-/// An object in no more extents than these gives them back at once; a larger one bit by bit, as any that was replaced.
+/// Objects with at most this many extents are freed immediately. Larger ones go through the release queue, like replaced versions.
 const INLINE_RELEASE_EXTENTS_MAX: usize = 4;
 
-/// How far the rows of others' keys are removed.
+/// Progress of removing the rows whose keys belong to another group.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 enum TrimProgress {
-    /// Versions up to this row, and no uploads.
+    /// Versions are done up to this row key; uploads are not started.
     Versions(Vec<u8>),
-    /// All versions, and the uploads up to this row.
+    /// All versions are done, and uploads up to this row key.
     Uploads(Vec<u8>),
 }
 
-/// Some of a group's keys are to leave: what buckets hold of them is counted.
+/// Records which keys will leave the parent, and starts counting their usage per bucket.
 pub(super) fn begin(
     group: &mut IndexTxn<'_>,
     parent: MetaGroupId,
@@ -45,7 +43,7 @@ pub(super) fn begin(
     leaving::begin(group.table)
 }
 
-/// They stay.
+/// Discards the pending split and its usage counts.
 pub(super) fn cancel(group: &mut IndexTxn<'_>, parent: MetaGroupId) -> Result<(), TableError> {
     if parent != group.head.group {
         return Ok(());
@@ -54,7 +52,7 @@ pub(super) fn cancel(group: &mut IndexTxn<'_>, parent: MetaGroupId) -> Result<()
     leaving::clear(group.table)
 }
 
-/// The slots are dealt anew: what is no longer this group's is refused from here on.
+/// Applies the new slot assignment. Commands for keys that this group no longer owns are rejected from now on.
 pub(super) fn divide(
     group: &mut IndexTxn<'_>,
     child: MetaGroupId,
@@ -85,8 +83,7 @@ pub(super) fn divide(
     rows::put(group.table, Space::State, keys::split_at(child), &group.at_index)
 }
 
-/// Makes the tables of a group, as they were when another one came out of it, that one's. Every replica does it by itself, with the same result; done already, it
-/// changes nothing.
+/// Turns a copy of the parent's tables, as of the split, into the child's tables. Idempotent. Every replica does this locally, with the same result.
 pub fn split_off(table: &mut dyn TableMut, child: MetaGroupId) -> Result<(), TableError> {
     let head = GroupHead::load(table)?;
     if head.group == child {
@@ -97,38 +94,38 @@ pub fn split_off(table: &mut dyn TableMut, child: MetaGroupId) -> Result<(), Tab
     rows::put(table, Space::State, keys::state(tag::ANCESTORS), &ancestors)?;
     GroupHead { group: child, ..head }.save(table)?;
     leaving::take_over(table)?;
-    // What waits to be told is told by the parent.
+    // The parent delivers the pending events.
     super::events::clear(table)
 }
 
-/// At which log index a group came out of this one, if it has.
+/// Returns the log index at which `child` was split from this group, if it was.
 pub fn split_at(table: &dyn Table, child: MetaGroupId) -> Result<Option<u64>, TableError> {
     rows::get(table, Space::State, &keys::split_at(child))
 }
 
-/// Whether a stripe that is named by a group may have a row in these tables.
+/// Whether stripes created in `origin` may have rows in these tables.
 pub fn may_hold_stripes_of(table: &dyn Table, origin: MetaGroupId) -> Result<bool, TableError> {
     slots::may_hold_stripes_of(table, GroupHead::load(table)?.group, origin)
 }
 
-/// Whose tables these are.
+/// Returns the group that these tables belong to.
 pub fn group_of_tables(table: &dyn Table) -> Result<MetaGroupId, TableError> {
     Ok(GroupHead::load(table)?.group)
 }
 
-/// Whether all is known of the keys that leave for this group.
+/// Whether the usage of the keys leaving for `child` is fully counted.
 pub fn is_leaving_counted(table: &dyn Table, child: MetaGroupId) -> Result<bool, TableError> {
     let is_for_child = LeavingKeys::load(table)?.is_some_and(|leaving| leaving.child == child);
     Ok(is_for_child && leaving::is_counted(table)?)
 }
 
-/// Whether the group knows this division, and has none but its own rows.
+/// Whether the group has applied the split at config version `since` and removed all foreign rows.
 pub fn is_trimmed(table: &dyn Table, since: ConfigVersion) -> Result<bool, TableError> {
     Ok(slots::grouping_version(table)? >= since
         && table.get(Space::State, &keys::state(tag::TRIM))?.is_none())
 }
 
-/// Removes the next rows of keys that are another group's. Nobody reads them any more: what is left of them is there.
+/// Removes the next batch of rows whose keys belong to another group. Reads of these keys now go to that group.
 pub(super) fn trim(group: &mut IndexTxn<'_>, limit: u32) -> Result<IndexReply, TableError> {
     let limit = (limit as usize).clamp(1, STRIPES_MAX);
     let at: Option<TrimProgress> = rows::get(group.table, Space::State, &keys::state(tag::TRIM))?;
@@ -148,10 +145,9 @@ pub(super) fn trim(group: &mut IndexTxn<'_>, limit: u32) -> Result<IndexReply, T
     Ok(Ok(IndexDone::Done))
 }
 
-/// A key and its value.
 type Row = (Vec<u8>, Vec<u8>);
 
-/// The next rows behind one, those that are no longer the group's, and the last that was looked at if there are more.
+/// Scans up to `limit` rows after `upto`. Returns those that the group no longer owns, and the last key scanned if more rows remain.
 fn foreign_rows(
     table: &dyn Table,
     space: Space,
@@ -185,7 +181,7 @@ fn trim_versions(
         foreign_rows(group.table, Space::Objects, (&[], upto), limit, |key| owned_slots.owns_row(key))?;
     for (at, value) in found {
         group.table.remove(Space::Objects, &at);
-        // The others say which version is null.
+        // Skip the rows that only point to a key's null version.
         let Some((bucket, key)) = keys::parse_version(&at) else { continue };
         let VersionRow { attributes, manifest } = VersionRow::decode(&value)?;
         if attributes.is_marker {
@@ -225,7 +221,7 @@ fn trim_uploads(
     Ok(last.map(TrimProgress::Uploads))
 }
 
-/// A fence with slots that are none.
+/// Rejects a slot assignment of the wrong length.
 pub(super) fn check_slots(
     slots: &[MetaGroupId],
 ) -> Result<(), tenfour_metadata_client::api::index::IndexRejection> {

@@ -1,13 +1,8 @@
-//! The stripe table: rows come with the commit that names them, and go with the last byte that refers to them.
+//! The stripe table. A row is created by the first commit that references the stripe, and removed with the last reference.
 //!
-//! Invariant: a row's `live_bytes` is the sum of the lengths of all extents, of objects, of past versions not yet let go and of
-//! parts, that name it; a row with none does not exist. (What the sender put into `live_bytes` is not looked at.)
+//! Invariant: a row's `live_bytes` is the total length of all extents that reference it, from objects, parts and replaced versions not yet released. No row has zero live bytes. (The sender's value of `live_bytes` is ignored.)
 //!
-//! **Late commits.** A commit may have been written by a map that is older than the one this group was fenced to. Where a slot of its
-//! placement group has moved since, repair may already have declared the slot whole, so "at home" would no longer mean
-//! where the shard was written: such a shard becomes an override to the target that the older map named. The fence brings the
-//! moves of each epoch; those of the last `MOVE_EPOCHS_MAX` epochs that had any are kept, and what is older is refused. So is a commit with
-//! a shard on a target that was emptied and closed since: it may leave the cluster at any moment.
+//! **Late commits.** A commit's shards may have been written using a map older than this group's last fence. If a slot of the placement group has moved since, repair may already have marked it repaired, and the shard would be missing from its new home. Such a shard therefore gets an override to its target in the older map. Fences carry each epoch's moves, and the last `MOVE_EPOCHS_MAX` epochs with moves are kept; older commits are rejected. So are commits with a shard on a target that has since been emptied and closed, because it may leave the cluster at any moment.
 
 use super::{IndexTxn, malformed, reject, secondary_index, slots};
 use crate::state::keys;
@@ -19,7 +14,7 @@ use tenfour_types::bugs::{Bug, is_planted};
 use tenfour_types::limits::STRIPE_DATA_BYTES_MAX;
 use tenfour_types::{CommandId, Epoch, Extent, GroupId, Override, ShardIndex, StripeId, StripeRow, TargetId};
 
-/// Rows to be written once everything else of the command is found good.
+/// Validated stripe rows, to be written once the rest of the command has passed its checks.
 pub(super) struct Admitted(Vec<AdmittedRow>);
 
 struct AdmittedRow {
@@ -37,7 +32,7 @@ impl Admitted {
     }
 }
 
-/// Checks what a commit says of its stripes; `size` is what its extents have to add up to.
+/// Validates a commit's stripes and extents. The extents must add up to `size`.
 pub(super) fn check(
     group: &IndexTxn<'_>,
     id: CommandId,
@@ -81,7 +76,7 @@ pub(super) fn check(
     Ok(Ok(Admitted(admitted)))
 }
 
-/// The row as it will be in the table.
+/// Validates one stripe, and returns the row to store.
 fn admit(
     group: &IndexTxn<'_>,
     lease: &LeaseRow,
@@ -129,7 +124,7 @@ fn admit(
     Ok(Ok(AdmittedRow { row, is_known: false }))
 }
 
-/// The slots of a placement group that have another target now than they had at `epoch`, with the one they had.
+/// Returns the placement group's slots whose target has changed since `epoch`, each with its target at `epoch`.
 pub(super) fn moved_since(
     table: &dyn Table,
     head: &GroupHead,
@@ -139,7 +134,7 @@ pub(super) fn moved_since(
     let mut moved: BTreeMap<ShardIndex, (TargetId, TargetId)> = BTreeMap::new();
     let mut at = Epoch(epoch.0 + 1);
     while at <= head.moves_until {
-        // Skips from epoch to epoch: each seek finds the group's moves of one, or else the next that has any.
+        // One seek per epoch: it finds the group's moves in that epoch, or else the next epoch that has moves.
         let mut next = None;
         table.scan(Space::State, &keys::moves(at, Some(group), None), &mut |key, value| {
             let Some((epoch, move_group, index)) = keys::parse_move(key) else { return Ok(Scan::Stop) };
@@ -163,9 +158,9 @@ pub(super) fn moved_since(
         .collect())
 }
 
-/// Takes back what an extent held; the row goes with its last byte.
+/// Subtracts an extent from its stripe's live bytes, and removes the row when they reach zero.
 ///
-/// A row that is missing is not an error here: every replica would stop at the same entry, for ever, over a counter.
+/// A missing row is not an error here: that would stop every replica at the same entry, permanently, over an accounting mismatch.
 pub(super) fn release_extent(table: &mut dyn TableMut, extent: &Extent) -> Result<(), TableError> {
     let key = extent.stripe.to_bytes();
     let Some(mut row): Option<StripeRow> = rows::get(table, Space::Stripes, &key)? else { return Ok(()) };

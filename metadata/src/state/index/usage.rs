@@ -1,9 +1,6 @@
-//! What buckets hold in this group, counted as it changes, and the group's shares of their quotas.
+//! Per-bucket usage in this group, maintained incrementally, and the group's shares of the buckets' quotas.
 //!
-//! Invariant: a bucket's row is the sum over those of its rows that are counted: versions up to a key, and unfinished uploads up to another.
-//! [`CountUsage`](tenfour_metadata_client::api::IndexCommand::CountUsage) comes through the rows of a table that was begun without counts. What changes behind it changes the
-//! sum at once, what changes before it is counted when it gets there. Before its first command nothing is: an older replica would not count.
-//! Rows of keys that are another group's since a split count nowhere but there.
+//! Invariant: a bucket's usage is the sum over its counted rows: versions up to one key, and unfinished uploads up to another. [`CountUsage`](crate::api::IndexCommand::CountUsage) backfills tables that predate usage counting. Changes behind its cursor update the sum immediately; rows ahead of it are counted when it reaches them. Nothing is counted before the first such command, because an older replica would not count. After a split, rows count only in the group that owns their key.
 
 pub(super) mod leaving;
 
@@ -19,23 +16,21 @@ use tenfour_metadata_client::api::index::{
 };
 use tenfour_types::{BucketId, MetaGroupId, UploadId};
 
-/// How far the rows are counted.
+/// Progress of the usage backfill.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 enum CountProgress {
-    /// Versions up to this key, and no uploads.
+    /// Versions are counted up to this key; uploads are not started.
     Versions(Vec<u8>),
-    /// All versions, and the uploads up to this key.
+    /// All versions are counted, and uploads up to this key.
     Uploads(Vec<u8>),
-    /// All.
     All,
 }
 
-/// A row that counts.
+/// A row that contributes to usage, identified by its row key.
 #[derive(Clone, Copy)]
 pub(super) enum UsageRow<'a> {
-    /// A version, by its key.
     Version(&'a [u8]),
-    /// An unfinished upload, by its key, with its parts.
+    /// An unfinished upload, including its parts.
     Upload(&'a [u8]),
 }
 
@@ -59,7 +54,7 @@ fn progress_with_tag(table: &dyn Table, tag: u8) -> Result<Option<CountProgress>
     rows::get(table, Space::State, &keys::state(tag))
 }
 
-/// All rows of one tag, by bucket.
+/// Returns the usage rows with this tag, by bucket.
 fn all_usage(table: &dyn Table, tag: u8) -> Result<Vec<(BucketId, BucketUsage)>, TableError> {
     let mut found = Vec::new();
     rows::scan_prefix(table, Space::State, &[tag], &[tag], &mut |key, value| {
@@ -70,7 +65,7 @@ fn all_usage(table: &dyn Table, tag: u8) -> Result<Vec<(BucketId, BucketUsage)>,
     Ok(found)
 }
 
-/// How many objects the group has, as far as they are counted.
+/// Returns the number of objects counted so far in the group.
 pub fn object_count(table: &dyn Table) -> Result<u64, TableError> {
     let all = all_usage(table, tag::USAGE)?;
     Ok(all.iter().fold(0u64, |sum, (_, usage)| sum.saturating_add(usage.used.objects)))
@@ -104,7 +99,7 @@ fn change(
     save(table, bucket, &BucketUsage { used: known.used.plus(added).minus(removed), ..known })
 }
 
-/// A row comes, changes or goes: what it held before, and what it holds now.
+/// Records that a row's usage changed from `before` to `after`, including insertion and removal.
 pub(super) fn record_change(
     table: &mut dyn TableMut,
     bucket: BucketId,
@@ -122,7 +117,7 @@ pub(super) fn record_change(
     change(table, bucket, before, after)
 }
 
-/// A version gets another key. That is no change unless only one of them is counted yet.
+/// Records that a version moved to another row key. Usage changes only if the backfill has covered exactly one of the two keys.
 pub(super) fn record_move(
     table: &mut dyn TableMut,
     bucket: BucketId,
@@ -141,7 +136,7 @@ pub(super) fn record_move(
     }
 }
 
-/// Refuses a change by which the bucket would hold more than the group's share of its quota. One by which it holds less is never refused.
+/// Rejects a change that would take the bucket's usage above the group's quota share. A change that reduces usage is never rejected.
 pub(super) fn check_quota(
     table: &dyn Table,
     bucket: BucketId,
@@ -157,7 +152,7 @@ pub(super) fn check_quota(
     Ok(if is_rejected { Err(IndexRejection::QuotaExceeded(added)) } else { Ok(()) })
 }
 
-/// The group has another share of a bucket's quota.
+/// Sets the group's share of a bucket's quota.
 pub(super) fn set_share(
     group: &mut IndexTxn<'_>,
     bucket: BucketId,
@@ -170,7 +165,7 @@ pub(super) fn set_share(
     save(group.table, bucket, &BucketUsage { share: share.unwrap_or_default(), revision, ..known })
 }
 
-/// What buckets hold; `None` as long as not all rows are counted.
+/// Returns the usage of the buckets, or `None` while the backfill is incomplete.
 pub(super) fn bucket_usage(
     table: &dyn Table,
     buckets: &[BucketId],
@@ -186,7 +181,7 @@ pub(super) fn bucket_usage(
         .map(Some)
 }
 
-/// The bytes of all parts of an upload, and how many rows they have.
+/// Returns the total size and the number of an upload's parts.
 pub(super) fn parts_bytes(table: &dyn Table, upload: UploadId) -> Result<(u64, u64), TableError> {
     let (prefix, mut bytes, mut rows) = (keys::command(upload.0), 0u64, 0);
     rows::scan_prefix(table, Space::Parts, &prefix, &prefix, &mut |_, value| {
@@ -197,7 +192,7 @@ pub(super) fn parts_bytes(table: &dyn Table, upload: UploadId) -> Result<(u64, u
     Ok((bytes, rows))
 }
 
-/// Counts the next rows.
+/// Counts the next batch of rows.
 pub(super) fn backfill(group: &mut IndexTxn<'_>, limit: u32) -> Result<IndexReply, TableError> {
     let limit = (limit as usize).clamp(1, STRIPES_MAX);
     let owned_slots = slots::ownership_filter(group.table)?;
@@ -219,7 +214,7 @@ pub(super) fn backfill(group: &mut IndexTxn<'_>, limit: u32) -> Result<IndexRepl
     Ok(Ok(IndexDone::Done))
 }
 
-/// Whether a row is one of the group's own; all are where no others are left.
+/// Whether the group owns the row. Without a filter, it owns all rows.
 fn is_owned(owned_slots: Option<&slots::SlotMap>, row: UsageRow<'_>) -> bool {
     owned_slots.is_none_or(|owned_slots| match row {
         UsageRow::Version(key) => owned_slots.owns_row(key),
@@ -235,7 +230,7 @@ fn successor(mut key: Vec<u8>) -> Vec<u8> {
 }
 
 type Sums = BTreeMap<BucketId, Usage>;
-/// Which rows count.
+/// Selects the rows to count.
 type RowFilter<'a> = dyn Fn(UsageRow<'_>) -> bool + 'a;
 
 fn add(sums: &mut Sums, bucket: BucketId, usage: Usage) {
@@ -264,7 +259,7 @@ fn count_versions(
     Ok((sums, if is_end { CountProgress::Uploads(Vec::new()) } else { CountProgress::Versions(last) }))
 }
 
-/// At least one upload: all of its parts are counted in one step.
+/// Counts at least one upload, since all parts of an upload are counted in one step.
 fn count_uploads(
     table: &dyn Table,
     start: &[u8],
@@ -291,7 +286,7 @@ fn count_uploads(
     Ok((sums, if is_end { CountProgress::All } else { CountProgress::Uploads(last) }))
 }
 
-/// Whether the counts are what a look at all rows gives, as far as they are counted.
+/// Whether the stored usage matches a full scan of the rows counted so far.
 #[cfg(any(test, feature = "fuzzing"))]
 pub fn is_usage_consistent(table: &dyn Table) -> Result<bool, TableError> {
     let Some(counted) = count_progress(table)? else { return Ok(true) };

@@ -1,10 +1,8 @@
-//! Versions of a key, where its bucket keeps them.
+//! Object versioning.
 //!
-//! The current object lies where that of any other bucket does, so that a GET, a PUT and a listing cost the same however many versions there
-//! are. All others, and delete markers, are *kept* beside the bucket's objects, the newest of a key first.
+//! The current version is stored in the same place as in an unversioned bucket, so that GET, PUT and LIST cost the same however many versions there are. Noncurrent versions and delete markers are stored in a separate key range, newest first within a key.
 //!
-//! Invariant: a key without a current object has no kept version, or the newest of them is a marker. A key has one null version at most, and
-//! when that is kept, a row says which it is.
+//! Invariant: a key without a current object either has no noncurrent versions, or the newest is a delete marker. A key has at most one null version; if that is noncurrent, a separate row points to it.
 
 use super::conditions::satisfies;
 use super::events;
@@ -24,7 +22,6 @@ use tenfour_types::{
     Versioning,
 };
 
-/// A bucket and a key in it.
 type ObjectPath<'a> = (BucketId, &'a ObjectKey);
 
 impl VersionRow {
@@ -32,7 +29,7 @@ impl VersionRow {
         Usage::object(self.manifest.size)
     }
 
-    /// The key of its row.
+    /// Returns the version's row key.
     pub(super) fn key_at(&self, (bucket, key): ObjectPath<'_>, is_current: bool) -> Vec<u8> {
         if is_current {
             keys::object(bucket, key.as_str())
@@ -42,13 +39,12 @@ impl VersionRow {
     }
 }
 
-/// A version, and where it is.
 pub(super) struct FoundVersion {
     pub(super) row: VersionRow,
     pub(super) is_current: bool,
 }
 
-/// A version of a key; without one the newest, which may be a marker.
+/// Finds a version of a key. If `version` is `None`, finds the newest, which may be a delete marker.
 pub(super) fn find(
     table: &dyn Table,
     object: ObjectPath<'_>,
@@ -86,27 +82,27 @@ fn newest_noncurrent(
     Ok(newest)
 }
 
-/// What time it is, as most machines of the cluster say; 0 as long as nobody did.
+/// Returns the cluster time in milliseconds, as agreed by a majority of machines; 0 if never set.
 pub(super) fn time(table: &dyn Table) -> Result<u64, TableError> {
     Ok(rows::get(table, Space::State, &keys::state(tag::TIME))?.unwrap_or(0))
 }
 
-/// What a new version finds at its key.
+/// The existing versions that a new version affects.
 pub(super) struct PriorVersions {
     newest: Option<FoundVersion>,
-    /// The null version, where that makes way and is not the newest.
+    /// The null version, if it will be replaced and is not the newest.
     null: Option<FoundVersion>,
     displaced: Usage,
 }
 
 impl PriorVersions {
-    /// What makes way for the new version.
+    /// Usage of the version that the new one replaces.
     pub(super) fn displaced(&self) -> Usage {
         self.displaced
     }
 }
 
-/// What is there before a new version comes. Refused when that would take the place of one that is locked.
+/// Looks up the versions that a new version affects. Rejects it if it would replace a locked version.
 pub(super) fn prior_versions(
     group: &IndexTxn<'_>,
     object: ObjectPath<'_>,
@@ -126,7 +122,7 @@ pub(super) fn prior_versions(
     Ok(Ok(PriorVersions { newest, null, displaced }))
 }
 
-/// Makes a manifest the current object, and notes the event.
+/// Makes `manifest` the current version, and queues the event notification.
 pub(super) fn add_object(
     group: &mut IndexTxn<'_>,
     id: CommandId,
@@ -144,7 +140,7 @@ pub(super) fn add_object(
     Ok(version)
 }
 
-/// Makes an object, or a marker, the newest version of its key. The one before is kept, or let go, as the bucket wants it.
+/// Makes an object or delete marker the newest version of its key. The previous version becomes noncurrent or is released, depending on the bucket's versioning state.
 fn add(
     group: &mut IndexTxn<'_>,
     id: CommandId,
@@ -189,8 +185,8 @@ fn add(
     Ok(version)
 }
 
-/// Deletes the object, or one version for ever.
-#[allow(clippy::too_many_arguments)] // The command, and where it is run.
+/// Deletes the current object, or permanently deletes one version.
+#[allow(clippy::too_many_arguments)] // The command's fields, plus the transaction.
 pub(super) fn delete(
     group: &mut IndexTxn<'_>,
     id: CommandId,
@@ -202,7 +198,7 @@ pub(super) fn delete(
     bypass: bool,
 ) -> Result<IndexReply, TableError> {
     reject!(check_bucket_and_key(group, object)?);
-    // Who names no version means the current object.
+    // Without a version id, the request refers to the current object.
     let found = find(group.table, object, version)?.filter(|found| version.is_some() || found.is_current);
     reject!(check_conditions(group, object, conditions, found.as_ref())?);
 
@@ -243,7 +239,7 @@ pub(super) fn delete(
     Ok(Ok(IndexDone::VersionDeleted { id: Some(removed.0), is_marker: removed.1 }))
 }
 
-/// Changes what belongs to a version beside its bytes.
+/// Changes a version's tags, grants, legal hold or retention.
 pub(super) fn change(
     group: &mut IndexTxn<'_>,
     object: ObjectPath<'_>,
@@ -304,7 +300,7 @@ fn check_conditions(
     let head = found.map(|found| ManifestHead::from_manifest(&found.row.manifest));
     reject!(satisfies(head.as_ref(), &conditions.object));
     let is = |requested: Option<u64>, is: fn(&Manifest) -> u64| {
-        // Of what is not there they hold, as S3 has it.
+        // As in S3, these conditions hold for a missing object.
         requested.is_none_or(|requested| found.is_none_or(|found| is(&found.row.manifest) == requested))
     };
     let has = |tags: &Vec<_>| found.is_none_or(|found| found.row.attributes.tags == *tags);
@@ -336,7 +332,7 @@ fn is_noncurrent(
     Ok(found.is_some_and(|found| newest.is_some_and(|newest| id(&newest) != id(found))))
 }
 
-/// Refuses to let go of a version that is locked.
+/// Rejects the removal of a locked version.
 pub(super) fn check_lock(
     group: &IndexTxn<'_>,
     attributes: &Attributes,
@@ -349,7 +345,7 @@ pub(super) fn check_lock(
     Ok(if can_delete { Ok(()) } else { Err(IndexRejection::Locked) })
 }
 
-/// Removes a version for ever. Of what is left, the newest becomes the current object, unless that is a marker.
+/// Removes a version permanently. The newest remaining version becomes current, unless it is a delete marker.
 fn remove(
     group: &mut IndexTxn<'_>,
     id: CommandId,
@@ -372,7 +368,7 @@ fn remove(
     row.put(group.table, to)
 }
 
-/// Takes a version out of the table, and nothing else.
+/// Removes and retires a version without promoting another.
 fn unlink(
     group: &mut IndexTxn<'_>,
     id: CommandId,
@@ -408,7 +404,7 @@ fn remove_noncurrent(group: &mut IndexTxn<'_>, (bucket, key): ObjectPath<'_>, id
     group.table.remove(Space::Objects, &keys::noncurrent(bucket, key.as_str(), id));
 }
 
-/// The bytes of a version that is gone are let go when nobody reads them. There is one in a command at most: a key has one null version.
+/// Queues a removed version's data for release once no reader needs it. Called at most once per command, since a key has only one null version.
 pub(super) fn retire(
     group: &mut IndexTxn<'_>,
     id: CommandId,

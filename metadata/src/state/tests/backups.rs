@@ -1,4 +1,4 @@
-//! The numbers of backups: given out once, and never again after a restoration. And what increments hold.
+//! Tests that backup numbers are never reused, even after a restore, and that incremental backups are complete.
 
 use super::cluster::GroupZero;
 use super::model::{ops, replay};
@@ -83,7 +83,7 @@ fn one_concurrent_begin_wins_and_newest_complete_backups_are_kept() {
     assert_eq!(obsolete, [1, 2, 3, 4, 5, 8], "kept and newer backups are not obsolete");
 }
 
-/// A backup that was cut at this log index, and is whole now.
+/// Returns the command that finishes a backup taken at log index `applied`.
 fn finished(number: u64, applied: u64, is_full: bool, keep_from_ms: u64) -> ClusterCommand {
     let applied_at = vec![(MetaGroupId(1), applied)];
     let backup = BackupInfo { number, taken_ms: applied, bytes: 1, applied: applied_at };
@@ -118,7 +118,7 @@ fn incrementals_are_kept_with_their_base_and_finish_during_a_full_backup() {
         let number = zero.begin(false);
         zero.run(finished(number, applied, false, 0)).unwrap();
     }
-    // Cut at 35, and whole after the next increment.
+    // Taken at log index 35, but finished after the next incremental backup.
     let second = zero.begin(true);
     let next = zero.begin(false);
     zero.run(finished(next, 40, false, 0)).unwrap();
@@ -130,12 +130,12 @@ fn incrementals_are_kept_with_their_base_and_finish_during_a_full_backup() {
     let newest = series.backups.newest().unwrap();
     assert_eq!((newest.number, newest.applied.len()), (next, 1), "the incremental backup was taken later");
     assert_eq!(zero.kept(), [2, 3, 4, 5, 6]);
-    // Another one that was given up for dead.
+    // A full backup that was presumed dead and superseded.
     let (dead, third) = (zero.begin(true), zero.begin(true));
     assert_eq!(zero.run(finished(dead, 50, true, 0)), Err(ClusterRejection::BackupSuperseded));
     zero.run(finished(third, 50, true, 45)).unwrap();
     assert_eq!(zero.kept(), [5, 6, 8], "restoring to 45 needs the second full backup and its successors");
-    // However much is given up, two full ones are left; and however little, no more than so many.
+    // At least two full backups are kept whatever the retention, and at most `FULL_KEPT_MAX`.
     for at in 0..10 {
         let number = zero.begin(true);
         zero.run(finished(number, 60 + at, true, if at < 8 { 0 } else { u64::MAX })).unwrap();
@@ -156,7 +156,7 @@ fn restore_keeps_needed_backups_and_starts_new_series() {
     let full = zero.begin(true);
     zero.run(finished(full, 10, true, 0)).unwrap();
     let cut = zero.table.clone();
-    // The state was cut before it heard of the second full backup, which it needs.
+    // The restored state predates the second full backup, on which it depends.
     let (second, increment) = (zero.begin(true), zero.begin(false));
     zero.table = cut;
     let newest = BackupInfo { applied: vec![(MetaGroupId(1), 30)], ..info(increment) };
@@ -193,7 +193,7 @@ fn restore_never_reissues_ids() {
     };
     assert!(new > in_use.lease);
     assert_eq!(zero.run(ClusterCommand::BeginBackup { after: 30 }), Ok(ClusterDone::Backup(31)));
-    // Processes that have met the restored state know what the same backup gives a second time for newer.
+    // A second restore of the same backup must look newer to processes that saw the first.
     let numbers = |now_s| {
         let mut table = backup.clone();
         prepare_restored_state(&mut table, &in_use, Some(info(12)), now_s).unwrap();
@@ -201,7 +201,7 @@ fn restore_never_reissues_ids() {
     };
     let (first, second) = (numbers(1_800_000_000), numbers(1_800_000_001));
     assert!(first.0 + 60_000 < second.0 && first.1 + 60_000 < second.1, "{first:?} {second:?}");
-    // The disk that took the place of a lost one since the backup is known for what it is when it comes.
+    // A disk that replaced a lost one after the backup is recognised when it registers.
     zero.register(2, &[1_000_003]).unwrap();
     let map = cluster_map(&zero.table).unwrap();
     assert!(map.is_lost(TargetId(21)) && !map.is_lost(TargetId(11)) && !map.is_lost(TargetId(1_000_003)));
@@ -215,7 +215,7 @@ fn restore_detects_replaced_disk_after_earlier_replacements() {
     let Ok(ClusterDone::Target(second)) = zero.run(replace) else { panic!("no new id") };
     zero.register(1, &[second.0, 12]).unwrap();
     assert!(cluster_map(&zero.table).unwrap().is_lost(TargetId(11)));
-    // After the backup the second was lost as well.
+    // The replacement was also lost, after the backup.
     let third = TargetId(second.0 + 1);
     let targets = vec![(NodeId(1), TargetId(12)), (NodeId(1), third)];
     prepare_restored_state(&mut zero.table, &UsedIds { targets, ..UsedIds::default() }, Some(info(1)), 0)
@@ -232,7 +232,7 @@ fn fences_resume_unless_a_group_is_too_far_behind() {
     for (group, replica) in groups.into_iter().zip(&mut replicas) {
         zero.apply_fences(group, replica);
     }
-    // The second group hears of no more.
+    // The second group receives no further fences.
     zero.register(1, &[11]).unwrap();
     zero.apply_fences(groups[0], &mut replicas[0]);
     let number = |replica: &super::Replica| last_fence(&replica.table).unwrap();
@@ -252,7 +252,7 @@ fn fences_resume_unless_a_group_is_too_far_behind() {
         "backups unknown to this replica may have been started"
     );
 
-    // One that group 0 has not heard of; and one of which all others had everything.
+    // A group is ahead of group 0; then a group needs fences that group 0 has already pruned.
     let inconsistent = [(groups[0], ahead + 1), (groups[1], behind)];
     assert_eq!(resume_fences(&mut zero.table.clone(), &inconsistent).unwrap(), Some(groups[0]));
     zero.apply_fences(groups[1], &mut replicas[1]);

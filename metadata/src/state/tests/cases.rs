@@ -1,4 +1,4 @@
-//! Single rules, each by a short story.
+//! Scenario tests, one for each rule of the index state machine.
 
 use super::*;
 use tenfour_metadata_client::api::index::{IndexDone, IndexRejection, SlotMove};
@@ -71,7 +71,7 @@ fn ended_lease_gets_recorded_replies_but_cannot_commit() {
     assert_eq!(replica.apply(&put_envelope(id(1, 2), "k", 5, etag(1))), Err(IndexRejection::LeaseEnded));
     assert_eq!(replica.watermark(1, 9, 9), Err(IndexRejection::LeaseEnded));
     assert_eq!(replica.apply(&put_envelope(id(77, 1), "k", 5, etag(1))), Err(IndexRejection::LeaseEnded));
-    // 64 dead leases later its replies are gone, and so is its row: refused still.
+    // After 64 more leases have ended, its replies and its row are pruned, but it is still rejected.
     for lease in 100..164 {
         replica.fence(Fence::LeaseGranted(LeaseId(lease)));
         replica.fence(Fence::LeaseEnded(LeaseId(lease)));
@@ -100,7 +100,7 @@ fn watermark_prunes_replies_and_rejects_older_ids() {
         matches!(replica.apply(&late), Err(IndexRejection::Malformed(_))),
         "a stripe below the watermark should be rejected"
     );
-    // A smaller watermark changes nothing.
+    // A lower watermark changes nothing.
     let before = replica.table.clone();
     replica.watermark(1, 3, 0).unwrap();
     assert_eq!(replica.table, before);
@@ -250,7 +250,7 @@ fn shard_written_by_old_map_gets_override_if_slot_moved() {
         [(3, 77), (9, 90), (13, 78)],
         "the command's own overrides should be kept"
     );
-    // Far too old: refused, and not recorded.
+    // An epoch that is far too old is rejected, and the reply is not recorded.
     for epoch in 10..10 + 256 {
         moved(&mut replica, epoch, vec![slot(7, 0, 1, 2)]);
     }
@@ -302,7 +302,7 @@ fn shared_stripe_lives_until_last_object_is_deleted() {
     }
     replica.release_all();
     assert_eq!(replica.live(), []);
-    // The slowest of them is committed when the others have come and gone.
+    // The stripe's last object is committed after the others have been created and deleted.
     assert_eq!(replica.apply(&put(6, "d", 11_712, 50, Precondition::None)), Ok(IndexDone::Done));
     assert_eq!(replica.live(), [(row.id, 50)]);
     assert_eq!(replica.object("d"), Some((id(1, 6), 50)));

@@ -1,4 +1,4 @@
-//! The cluster group: buckets, users, leases, the map, and their fences reaching index groups.
+//! Tests of group 0: buckets, users, leases, the map, and the delivery of fences to index groups.
 
 use super::*;
 use crate::state::rows::GroupHead;
@@ -49,7 +49,7 @@ impl GroupZero {
         let endpoints = vec![format!("tcp:127.0.0.1:{node}")];
         self.run(ClusterCommand::RegisterNode { node: NodeId(node), endpoints, rack: "r".into(), targets })
     }
-    /// Carries the fences of a group to its tables.
+    /// Applies a group's pending fences to its replica.
     pub(super) fn apply_fences(&mut self, group: MetaGroupId, replica: &mut Replica) {
         loop {
             let pending = pending_fences(&self.table, group, 3).unwrap();
@@ -139,7 +139,7 @@ fn access_key_length_is_limited() {
     let config = cluster_config(&group_0.table).unwrap();
     assert_eq!((config.version, config.users.len()), (version, 2), "nothing happened");
     assert!(ClusterRejection::AccessKeyLength.to_string().contains("1 to 128 bytes"));
-    // One of an older release, that is there already, can be disabled.
+    // An existing user with an overlong key, from an older release, can still be disabled.
     let long = "k".repeat(ACCESS_KEY_BYTES_MAX + 1);
     let key = crate::state::keys::state_text(crate::state::keys::tag::USER, &long);
     crate::state::rows::put(&mut group_0.table, Space::State, key, &user(&long)).unwrap();
@@ -180,7 +180,7 @@ fn duplicate_command_applies_once() {
     let first = group_0.send(1000, &grant);
     assert_eq!(group_0.send(1000, &grant), first);
     assert_eq!(query_cluster(&group_0.table).unwrap().leases, [(LeaseId(1), "gateway".to_owned())]);
-    // 4,096 ids later it is forgotten.
+    // The reply is forgotten after 4,096 more commands.
     for sequence in 2000..2000 + 4096 {
         group_0.send(sequence, &ClusterCommand::RemoveUser { access_key: "none".into() }).unwrap_err();
     }
@@ -215,7 +215,7 @@ fn new_lease_ends_only_same_holders_leases() {
     let live = [(leases[1], "b"), (leases[2], ""), (leases[4], ""), (leases[5], "a")];
     let live = live.map(|(lease, holder)| (lease, holder.to_owned()));
     assert_eq!(query_cluster(&group_0.table).unwrap().leases, live);
-    // The index groups take nothing more from the earlier ones.
+    // Index groups reject commands under the ended leases.
     group_0.apply_fences(GROUP, &mut replica);
     let version = cluster_config(&group_0.table).unwrap().version;
     for (at, lease) in leases.into_iter().enumerate() {
@@ -245,7 +245,7 @@ fn fences_reach_all_groups_in_order_and_are_pruned() {
     for replica in [&mut one, &mut two] {
         assert_eq!(GroupHead::load(&replica.table).unwrap().config, config.version);
     }
-    // The slots send each key to one of them.
+    // The slot table assigns each key to exactly one group.
     let name = (0..)
         .map(|at| format!("k{at}"))
         .find(|name| config.slots[usize::from(tenfour_types::key_slot(bucket.id, name))] == MetaGroupId(1))
@@ -298,7 +298,7 @@ fn each_node_change_creates_epoch_with_its_moves() {
     let built = cluster_map(&group_0.table).unwrap();
     assert_eq!(built.groups_at_full_width(), 64);
 
-    // Down and up again: nothing moves.
+    // Marking a node down and up again moves nothing.
     let state = |node, state| ClusterCommand::SetNodeState { node: NodeId(node), state };
     assert_eq!(group_0.run(state(99, NodeState::Down)), Err(ClusterRejection::NoSuchNode));
     assert_eq!(group_0.run(state(5, NodeState::Down)), Ok(ClusterDone::Epoch(Epoch(16))));
@@ -306,7 +306,7 @@ fn each_node_change_creates_epoch_with_its_moves() {
     assert_eq!(group_0.register(5, &[5]), Ok(ClusterDone::Epoch(Epoch(17))));
     assert_eq!(cluster_map(&group_0.table).unwrap().groups, built.groups);
 
-    // A fifteenth node waits to be let in, a poisoned target loses all of its slots; index groups are told which.
+    // A fifteenth node awaits admission, and a poisoned target loses all its slots. Fences carry the moves to the index groups.
     let mut replica = empty_replica(GROUP);
     group_0.apply_fences(GROUP, &mut replica);
     group_0.register(15, &[15]).unwrap();
@@ -320,7 +320,7 @@ fn each_node_change_creates_epoch_with_its_moves() {
         .map(|(_, fence)| if let Fence::Moves { moves, .. } = fence { moves.len() } else { 0 })
         .sum();
     assert!(fenced_moves >= 64, "{fenced_moves}");
-    // It is never used again; its node may list it, and comes back with its other targets.
+    // A poisoned target is never used again. Its node may still list it, and comes back with its other targets.
     group_0.run(state(2, NodeState::Down)).unwrap();
     group_0.register(2, &[2, 16]).unwrap();
     let map = cluster_map(&group_0.table).unwrap();
@@ -335,7 +335,7 @@ fn each_node_change_creates_epoch_with_its_moves() {
     );
     group_0.apply_fences(GROUP, &mut replica);
 
-    // A node that was taken out does not come back by itself.
+    // A node that was marked out does not return by registering.
     group_0.run(state(7, NodeState::Out)).unwrap();
     group_0.register(7, &[7]).unwrap();
     assert_eq!(cluster_map(&group_0.table).unwrap().nodes[&NodeId(7)].state, NodeState::Out);

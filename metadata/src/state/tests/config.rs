@@ -1,4 +1,4 @@
-//! The limits of bucket settings, and the config in pages and updates.
+//! Tests of the limits on bucket settings, and of fetching the configuration in pages and updates.
 
 use super::cluster::GroupZero;
 use super::*;
@@ -175,7 +175,7 @@ fn updates_hold_only_what_changed_and_lead_to_the_current_config() {
         known = cluster_config_after(&group_0.table, &known).unwrap();
         assert_eq!(known, cluster_config(&group_0.table).unwrap());
         assert_eq!(known, cluster_config_after(&group_0.table, &first).unwrap());
-        // Both share their derived indexes, which therefore move back and forth.
+        // Both configurations share their derived indexes, so these are updated in both directions.
         for config in [&known, &std::sync::Arc::new(Config::clone(&first))] {
             for id in (1..6).map(BucketId) {
                 assert_eq!(config.bucket_by_id(id), config.buckets.values().find(|bucket| bucket.id == id));

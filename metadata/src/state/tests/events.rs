@@ -1,4 +1,4 @@
-//! Events that wait for their targets.
+//! Tests of the per-target event backlogs.
 
 use super::{BUCKET, Replica, id, key, manifest, stripes};
 use tenfour_metadata_client::api::index::{
@@ -63,7 +63,7 @@ fn events_queue_per_target_in_commit_order() {
     assert_eq!(numbers(page(&replica, "one", 2)), [0, 2]);
     assert_eq!(numbers(page(&replica, "on", 9)), [3]);
 
-    // What was given up is counted once, and when it is forgotten.
+    // A dropped event is counted once, when it is removed from the backlog.
     acknowledge(&mut replica, "one", 3, "", &[2, 4]);
     acknowledge(&mut replica, "one", 3, "", &[2, 4]);
     acknowledge(&mut replica, "two", 0, "away", &[1]);
@@ -95,7 +95,7 @@ fn delete_emits_event_unless_object_is_missing() {
     };
     replica.run(id(1, 2), delete(None)).unwrap();
     replica.run(id(1, 3), delete(Some(tenfour_types::VersionRef::Null))).unwrap();
-    // Sent again, it has happened once.
+    // A duplicate command emits no second event.
     replica.run(id(1, 2), delete(None)).unwrap();
     let events = page(&replica, "one", 9).events;
     let reported: Vec<_> =

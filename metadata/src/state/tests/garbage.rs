@@ -1,4 +1,4 @@
-//! What a node is told of the stripes whose shards it holds, and by which mark it knows who tells it.
+//! Tests of the stripe states reported to nodes for garbage collection, and of the mark that identifies the metadata state.
 
 use super::cluster::GroupZero;
 use super::*;
@@ -37,7 +37,7 @@ fn stripe_is_gone_only_when_no_commit_can_reference_it() {
         [referenced.clone(), StripeState::Undecided]
     );
 
-    // Everything below 4000 is decided: what has no row by now gets none any more.
+    // All stripes below 4000 are decided: one without a row can no longer get one.
     replica.watermark(1, 4, 0).unwrap();
     let queried =
         [stripe_id(1, 3000), stripe_id(1, 2999), stripe_id(1, 3999), stripe_id(1, 4000), stripe_id(2, 1)];
@@ -55,7 +55,7 @@ fn stripe_is_gone_only_when_no_commit_can_reference_it() {
     let late = IndexCommand::PutObject { bucket, key, precondition, manifest, stripes };
     assert!(replica.run(id(1, 5), late).is_err(), "a stripe reported as garbage must never be committed");
 
-    // Replaced: its row stays for as long as somebody may read it.
+    // A deleted object's stripe row stays for as long as it may have readers.
     replica.run(id(1, 6), delete_command("k")).unwrap();
     assert_eq!(stripe_states(&replica, &[stripe_id(1, 3000)]), [referenced]);
     replica.release_all();
@@ -75,7 +75,7 @@ fn ended_lease_decides_its_stripes_and_unknown_stripes_are_not_gone() {
     );
     let elsewhere = StripeId { meta_group: MetaGroupId(2), ..stripe_id(1, 1) };
     assert_eq!(stripe_states(&replica, &[elsewhere]), [StripeState::Unknown], "another group's");
-    // So many leases come and go that the first are forgotten: their stripes are gone all the same.
+    // Even after the first leases have been pruned, their stripes are still garbage.
     for lease in 3..200 {
         replica.fence(Fence::LeaseGranted(LeaseId(lease)));
         replica.fence(Fence::LeaseEnded(LeaseId(lease)));

@@ -1,4 +1,4 @@
-//! Nodes are let in, drained, replaced and removed, and what that does to slots and to commits on their way.
+//! Tests of admitting, draining, replacing and removing nodes, and the effects on slots and on commits in flight.
 
 use super::cluster::{GroupZero, empty_replica};
 use super::*;
@@ -27,7 +27,7 @@ fn slots_of(map: &ClusterMap, node: u32) -> usize {
     map.groups.iter().flat_map(|row| &row.slots).filter(|slot| slot.target == TargetId(node)).count()
 }
 
-/// Repair says that every slot is whole.
+/// Reports all moving slots as repaired.
 fn repair_all(group_0: &mut GroupZero) {
     let now = map(group_0);
     for &target in now.targets.keys() {
@@ -41,7 +41,7 @@ fn repair_all(group_0: &mut GroupZero) {
     assert_eq!(map(group_0).slots_moving(), 0);
 }
 
-/// The balancer's steps until nothing is left, each healed; how many slots moved.
+/// Runs balancer steps, repairing after each, until no moves remain. Returns the number of slots moved.
 fn rebalance(group_0: &mut GroupZero) -> usize {
     let mut moved = 0;
     loop {
@@ -189,7 +189,7 @@ fn unrepaired_slots_return_to_readmitted_node() {
     assert_eq!(rebalance(&mut group_0), 0);
 }
 
-/// A commit by the map in which a drained node had its slots would name it, though it may be gone by then.
+/// A commit based on a map in which a drained node still had slots would reference that node, which may be gone by then.
 #[test]
 fn commit_with_shards_on_closed_node_is_rejected() {
     let mut group_0 = fourteen_nodes();

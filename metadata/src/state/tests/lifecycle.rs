@@ -1,4 +1,4 @@
-//! What lifecycle stands on: deletions on condition, and how far it is.
+//! Tests of the state machine's support for lifecycle: conditional deletion and scan progress.
 
 use super::{BUCKET, Replica, etag, id, key, put_command};
 use tenfour_metadata_client::api::index::{

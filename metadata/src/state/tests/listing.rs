@@ -1,4 +1,4 @@
-//! LIST against a naive model, and what it costs.
+//! Tests listings against a naive model, and checks their cost.
 
 use super::*;
 use crate::table::{TableError, Visit};
@@ -27,7 +27,7 @@ fn list(table: &dyn Table, request: &ListRequest) -> ListPage {
     page
 }
 
-/// Entries as S3 defines them, from all keys.
+/// Computes a listing page from all keys, as S3 defines it.
 fn naive(keys: &BTreeSet<String>, request: &ListRequest) -> (Vec<String>, bool) {
     let roll = |key: &String| {
         let rest = key.strip_prefix(&request.prefix)?;
@@ -54,7 +54,7 @@ proptest! {
         most in 0..9u32,
     ) {
         let mut table = table_of(keys.iter().map(String::as_str));
-        // Neighbours in other buckets must not show.
+        // Keys in adjacent buckets must not be listed.
         for bucket in [BucketId(0), BucketId(2)] {
             let manifest = manifest(id(1, 1), 3, etag(1), Body::Extents(Vec::new()));
             crate::state::rows::put(&mut table, Space::Objects, crate::state::keys::object(bucket, "a/b"), &manifest).unwrap();
@@ -89,7 +89,7 @@ proptest! {
     }
 }
 
-/// Counts what is asked of a table.
+/// Counts the seeks and rows read from a table.
 pub(super) struct CountingTable<'a> {
     pub(super) table: &'a MemoryTable,
     pub(super) seeks: Cell<usize>,
@@ -127,7 +127,7 @@ fn delimited_listing_costs_one_seek_per_prefix() {
     assert!(counting.seeks.get() <= 14, "{} seeks", counting.seeks.get());
     assert!(counting.rows.get() <= 12, "{} rows", counting.rows.get());
 
-    // A page of keys reads as many rows as it returns, and one more.
+    // A page of keys reads as many rows as it returns, plus one.
     let (seeks, rows) = (counting.seeks.take(), counting.rows.take());
     assert!(seeks > 0 && rows > 0);
     let request = ListRequest { prefix: "p3/".into(), after: Some("p3/050003".into()), ..request };

@@ -1,4 +1,4 @@
-//! Where groups are, as group 0 notes it: one move at a time, none of a group that is split, and what is said too late changes nothing.
+//! Tests of group locations in group 0: one move at a time, no move during a split, and late reports are ignored.
 
 use super::cluster::GroupZero;
 use super::*;
@@ -38,13 +38,13 @@ fn moves_are_serial_and_end_on_reported_location() {
     let mut group_0 = GroupZero::new();
     group_0.run(move_command(1, 1, 4)).unwrap();
     assert_eq!(group_0.run(move_command(2, 1, 4)), Err(ClusterRejection::MoveInProgress(GROUP)));
-    // Read before the move had done anything.
+    // A report from before the move took effect.
     group_0.run(location_command(1, &[1, 2, 3], 7)).unwrap();
     let current = GroupMove { group: GROUP, from: 1, to: 4, is_cancelled: false };
     assert_eq!(current_locations(&group_0).current, Some(current));
     group_0.run(location_command(1, &[2, 3, 4], 9)).unwrap();
     assert_eq!(current_locations(&group_0).current, None);
-    // What an earlier leader had read comes late.
+    // A late report from an earlier leader.
     group_0.run(location_command(1, &[1, 2, 3], 7)).unwrap();
     assert_eq!(current_locations(&group_0).groups[&GROUP].replicas, BTreeSet::from([2, 3, 4]));
 
@@ -83,7 +83,7 @@ fn split_excludes_move_and_child_inherits_location() {
     assert_eq!(splits(&group_0.table).unwrap().current, None);
     group_0.run(move_command(3, 2, 5)).unwrap();
 
-    // Replicas that are restored have everything.
+    // After a restore, every replica has all groups.
     prepare_restored_state(&mut group_0.table, &UsedIds::default(), None, 1).unwrap();
     assert_eq!(locations(&group_0.table).unwrap(), None);
 }

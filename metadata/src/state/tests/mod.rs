@@ -1,4 +1,4 @@
-//! Tests of the state machine: against a naive model, on all three stores, and case by case.
+//! Tests of the state machine: against a naive model, on all three stores, and by individual scenario.
 
 mod backups;
 mod cases;
@@ -49,7 +49,7 @@ pub(super) fn etag(seed: u64) -> ETag {
     ETag { md5: [seed as u8; 16], parts: None }
 }
 
-/// A stripe named by a command's id; `number` tells several of one command apart.
+/// Builds a stripe whose id derives from a command id. `number` distinguishes the stripes of one command.
 pub(super) fn stripe(id: CommandId, number: u64, bytes: u32) -> (StripeRow, Extent) {
     let stripe = StripeId { meta_group: GROUP, lease: id.lease, counter: id.sequence * 1000 + number };
     let row = StripeRow {
@@ -64,7 +64,7 @@ pub(super) fn stripe(id: CommandId, number: u64, bytes: u32) -> (StripeRow, Exte
     (row, Extent { stripe, offset: 0, bytes })
 }
 
-/// Enough stripes for so many bytes.
+/// Builds enough stripes to hold `bytes` bytes.
 pub(super) fn stripes(id: CommandId, bytes: u64) -> (Vec<StripeRow>, Vec<Extent>) {
     let full = 10 * MIB;
     let lengths = (0..bytes.div_ceil(full)).map(|at| (bytes - at * full).min(full) as u32);
@@ -133,7 +133,7 @@ pub(super) fn create_command(name: &str) -> IndexCommand {
     IndexCommand::CreateUpload { bucket: BUCKET, key: key(name), headers, checksum, created_ms: 5 }
 }
 
-/// Has the bytes of an object lie in stripes of this command.
+/// Builds a command that moves an object's data into new stripes.
 pub(super) fn repack_command(replica: &Replica, id: CommandId, name: &str) -> IndexCommand {
     let query = IndexQuery::Object { bucket: BUCKET, key: key(name), range: Some((0, u64::MAX)) };
     let IndexResponse::Object(view) = replica.query(&query) else { panic!("another answer") };
@@ -147,17 +147,17 @@ pub(super) fn envelope(id: CommandId, command: IndexCommand) -> Envelope<IndexCo
     Envelope { id, config: ConfigVersion(0), command }
 }
 
-/// One replica of an index group in memory.
+/// An in-memory replica of an index group.
 pub(super) struct Replica {
     pub(super) table: MemoryTable,
     pub(super) index: u64,
-    /// What each command has changed.
+    /// The row changes made by each command.
     pub(super) changes: Vec<Changes>,
     fences: u64,
 }
 
 impl Replica {
-    /// With leases 1 and 2.
+    /// Creates a replica with leases 1 and 2 granted.
     pub(super) fn new() -> Self {
         let mut table = MemoryTable::default();
         init_index(&mut table, GROUP).unwrap();
@@ -196,7 +196,7 @@ impl Replica {
         query_index(&self.table, self.index, query).unwrap().response
     }
 
-    /// Version, size and whether its segments are exactly its bytes.
+    /// Returns an object's version and size, and asserts that its segments cover exactly its bytes.
     pub(super) fn object(&self, name: &str) -> Option<(CommandId, u64)> {
         let query = IndexQuery::Object { bucket: BUCKET, key: key(name), range: Some((0, u64::MAX)) };
         let IndexResponse::Object(view) = self.query(&query) else { panic!("another answer") };
@@ -209,7 +209,7 @@ impl Replica {
         Some((view.manifest.version, view.manifest.size))
     }
 
-    /// How many bytes of a version can be read, if it is known.
+    /// Returns the number of readable bytes of a version, or `None` if it is unknown.
     pub(super) fn readable(&self, name: &str, version: CommandId) -> Option<u64> {
         let range = (0, u64::MAX);
         let IndexResponse::Segments(segments) =
@@ -228,7 +228,7 @@ impl Replica {
         rows.into_iter().map(|row| (row.id, row.live_bytes)).collect()
     }
 
-    /// Counts some more rows; as many as there can be: all of them.
+    /// Counts the usage of up to `limit` more rows, or of all rows if `limit` is `u32::MAX`.
     pub(super) fn count(&mut self, limit: u32) {
         let commands = if limit == u32::MAX { 9 } else { 1 };
         for _ in 0..commands {
@@ -236,7 +236,7 @@ impl Replica {
         }
     }
 
-    /// What the bucket holds, when all is counted.
+    /// Returns the bucket's usage, or `None` while counting is incomplete.
     pub(super) fn used(&self) -> Option<Usage> {
         let IndexResponse::Usage(usage) = self.query(&IndexQuery::Usage { buckets: vec![BUCKET] }) else {
             panic!("another answer")
@@ -248,7 +248,7 @@ impl Replica {
         self.table.len(space)
     }
 
-    /// Lets go of everything that was replaced.
+    /// Releases all replaced data.
     pub(super) fn release_all(&mut self) {
         for _ in 0..10_000 {
             if self.rows(Space::Released) == 0 {
@@ -257,7 +257,7 @@ impl Replica {
             let index = self.index;
             let responded: Vec<bool> = [1, 2].map(|lease| self.watermark(lease, 0, index).is_ok()).to_vec();
             if !responded.contains(&true) {
-                // Nobody lives: any fence lets go.
+                // With no live lease, any fence triggers the release.
                 self.fence(Fence::Epoch(Epoch(1)));
             }
         }

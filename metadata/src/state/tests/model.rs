@@ -1,4 +1,4 @@
-//! Commands in any order, repeated and reordered, against a model that is nothing but maps.
+//! Property tests that apply arbitrary, repeated and reordered commands, and compare the results with a simple map-based model.
 
 use super::*;
 use crate::state::{is_stripe_index_consistent, is_usage_consistent};
@@ -54,7 +54,7 @@ pub(super) fn ops(limit: usize) -> impl Strategy<Value = Vec<Op>> {
 
 type Parts = BTreeMap<u32, (CommandId, u64)>;
 
-/// What a client may expect, said as plainly as can be.
+/// The simplest possible model of the client-visible behaviour.
 #[derive(Default)]
 struct Model {
     objects: BTreeMap<String, (CommandId, u64, ETag)>,
@@ -139,7 +139,7 @@ impl Model {
                 Ok(IndexDone::Completed { version: manifest.version, etag: manifest.etag })
             }
             IndexCommand::Repack { key, .. } => {
-                // Bytes that are an upload's parts are not moved.
+                // Multipart objects are not repacked.
                 let stored = self.objects.get(key.as_str()).filter(|(_, _, etag)| etag.parts.is_none());
                 stored.map(|_| IndexDone::Done).ok_or(IndexRejection::PreconditionFailed)
             }
@@ -174,14 +174,14 @@ impl Model {
     }
 }
 
-/// An object of one byte lies in a stripe that several of the commands around it name as well.
+/// Rewrites a PUT of a one-byte object to use a stripe that neighbouring commands share.
 pub(super) fn into_shared_stripe(id: CommandId, mut command: IndexCommand) -> IndexCommand {
     const OBJECTS: u64 = 16;
     if let IndexCommand::PutObject { manifest, stripes, .. }
     | IndexCommand::PutVersion { manifest, stripes, .. } = &mut command
         && manifest.size == 1
     {
-        // Named by the last of them: what the watermark has not passed.
+        // Derive the stripe id from the last of those commands, so that the watermark has not passed it.
         let last = CommandId { sequence: id.sequence / OBJECTS * OBJECTS + OBJECTS - 1, ..id };
         let (row, extent) = stripe(last, 999, OBJECTS as u32);
         let extent = Extent { offset: (id.sequence % OBJECTS) as u32, bytes: 1, ..extent };
@@ -190,7 +190,7 @@ pub(super) fn into_shared_stripe(id: CommandId, mut command: IndexCommand) -> In
     command
 }
 
-/// A replica, its model, and what was sent so far.
+/// A replica, its model, and the commands sent so far.
 struct Harness {
     replica: Replica,
     model: Model,
@@ -232,7 +232,7 @@ impl Harness {
             Op::Count { limit } => self.replica.count(limit),
             ref client => {
                 if let Some((id, command)) = self.command(client) {
-                    // Every seventh is authorised by the version before.
+                    // Every seventh command uses the previous configuration version.
                     let old = u64::from(id.sequence.is_multiple_of(7));
                     let config = ConfigVersion(self.model.config.saturating_sub(old));
                     let envelope = Envelope { id, config, command };
@@ -247,7 +247,7 @@ impl Harness {
         let reply = self.replica.apply(envelope);
         let expected = self.model.apply(envelope);
         if reply != expected {
-            // A completed upload is forgotten when its object was replaced and let go.
+            // A completed upload is forgotten once its object has been replaced and released.
             let forgotten = matches!(expected, Ok(IndexDone::Completed { version, .. })
                 if self.model.objects.values().all(|(known, _, _)| *known != version));
             assert!(
@@ -331,7 +331,7 @@ impl Harness {
         })
     }
 
-    /// One of the newest uploads.
+    /// Returns the `age`-th most recent upload.
     fn upload(&self, age: usize) -> Option<(UploadId, &'static str)> {
         self.uploads.len().checked_sub(1 + age).and_then(|at| self.uploads.get(at)).copied()
     }
@@ -343,7 +343,7 @@ impl Harness {
         }
     }
 
-    /// When all readers have gone on, the stripe table holds exactly the bytes of objects and open uploads.
+    /// Releases all replaced data, and checks that the stripe table holds exactly the bytes of objects and open uploads.
     fn release_and_check(&mut self) {
         self.replica.release_all();
         self.assert_same_objects();
@@ -361,7 +361,7 @@ impl Harness {
     }
 }
 
-/// The envelopes that a run of operations sends, in order, with the fences and watermarks between them.
+/// Applies `ops` to a new replica, checking it against the model, and returns the replica.
 pub(super) fn replay(ops: &[Op]) -> Replica {
     let (replica, model) = (Replica::new(), Model::default());
     let mut harness = Harness { replica, model, sent: Vec::new(), uploads: Vec::new(), next: 0 };

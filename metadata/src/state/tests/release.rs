@@ -1,4 +1,4 @@
-//! Uploads, and what is let go when.
+//! Tests of multipart uploads, and of when replaced data is released.
 
 use super::*;
 use tenfour_metadata_client::api::index::{IndexDone, IndexRejection};
@@ -25,7 +25,7 @@ fn replaced_version_is_readable_until_all_leases_advance() {
     assert_eq!(replica.live().len(), 1);
     assert_eq!((replica.rows(Space::Past), replica.rows(Space::Released)), (0, 0));
 
-    // A lease that ended holds nothing back, and one that begins now has not read what was replaced before.
+    // An ended lease holds nothing back, and neither does one granted after the replacement.
     replica.run(id(1, 3), delete_command("k")).unwrap();
     replica.watermark(1, 0, replica.index).unwrap();
     assert_eq!(replica.readable("k", id(1, 2)), Some(7));
@@ -62,7 +62,7 @@ fn release_is_bounded_per_command_and_keeps_up_without_watermarks() {
     replica.release_all();
     assert_eq!((replica.live().len(), replica.rows(Space::Past)), (0, 0));
 
-    // Readers keep pace, but publish nothing for long: the queue does not outgrow what they hold back.
+    // Even if leases rarely publish watermarks, the release queue holds no more than what they hold back.
     for sequence in 3..2003 {
         replica.apply(&put_envelope(id(1, sequence), "k", 5, etag(1))).unwrap();
         if sequence == 1000 {
@@ -101,7 +101,7 @@ fn complete_upload_is_atomic() {
     let completed = Ok(IndexDone::Completed { version: id(1, 20), etag: tag });
     assert_eq!(replica.run(id(1, 20), complete_command(id(1, 20), "k", upload, &parts)), completed);
     assert_eq!(replica.object("k"), Some((id(1, 20), 20 * MIB + 3)));
-    // Again, under another id and from another gateway: the first reply, nothing new.
+    // A repeated completion, with another id and from another gateway, gets the original reply and changes nothing.
     assert_eq!(replica.run(id(2, 1), complete_command(id(2, 1), "k", upload, &parts)), completed);
     assert_eq!(
         replica.run(id(1, 21), part_command(id(1, 21), "k", upload, 1, 5)),
@@ -109,7 +109,7 @@ fn complete_upload_is_atomic() {
     );
     let abort = IndexCommand::AbortUpload { bucket: BUCKET, key: key("k"), upload };
     assert_eq!(replica.run(id(1, 22), abort), Err(IndexRejection::NoSuchUpload));
-    // The part that was sent again and the one that was not named are let go; the rest lives.
+    // The replaced part and the unlisted part are released; the others stay live.
     replica.release_all();
     let live: u64 = replica.live().iter().map(|(_, bytes)| u64::from(*bytes)).sum();
     assert_eq!((live, replica.rows(Space::Parts)), (20 * MIB + 3, 3));
@@ -121,7 +121,7 @@ fn complete_upload_is_atomic() {
     let IndexResponse::Object(Some(view)) = view else { panic!("{view:?}") };
     let offsets: Vec<u64> = view.segments.iter().map(|segment| segment.object_offset).collect();
     assert_eq!((view.parts, offsets), (Some(3), vec![10 * MIB, 15 * MIB]));
-    // Replaced and let go, nothing of it stays, and the upload is forgotten.
+    // Once the object is deleted and released, no rows remain, and the upload is forgotten.
     replica.run(id(1, 23), delete_command("k")).unwrap();
     assert_eq!(replica.run(id(2, 2), complete_command(id(2, 2), "k", upload, &parts)), completed);
     replica.release_all();
@@ -163,7 +163,7 @@ fn partly_released_multipart_object_is_unreadable() {
     }
     replica.run(id(1, 500), complete_command(id(1, 500), "k", upload, &parts)).unwrap();
     replica.run(id(1, 501), delete_command("k")).unwrap();
-    // A page of segments, not all: as much as one answer holds.
+    // One response holds only a page of segments.
     assert_eq!(replica.readable("k", id(1, 500)), Some(256 * PART_BYTES_MIN));
     let index = replica.index;
     replica.watermark(1, 0, index).unwrap();

@@ -1,4 +1,4 @@
-//! Small objects that are stored again with others.
+//! Tests of repacking small objects.
 
 use super::*;
 use tenfour_metadata_client::api::index::{IndexDone, IndexRejection, NewVersion, RepackPage};
@@ -6,7 +6,7 @@ use tenfour_types::{Attributes, Encryption, EncryptionKind, Versioning};
 
 const IMAGE_BYTES: u32 = 100 << 10;
 
-/// Keys of those that would lie better with others; so many rows are looked at together.
+/// Returns the keys of all repack candidates, scanning `rows` rows per query.
 fn repackable(replica: &Replica, rows: u32) -> Vec<String> {
     let (mut found, mut after) = (Vec::new(), None);
     loop {
@@ -21,7 +21,7 @@ fn repackable(replica: &Replica, rows: u32) -> Vec<String> {
     }
 }
 
-/// Ten images, each in a shard of its own.
+/// Stores ten images in one stripe, one per shard.
 fn put_ten(replica: &mut Replica) {
     for number in 0..10 {
         let id = id(1, 100 + number);

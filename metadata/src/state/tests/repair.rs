@@ -1,4 +1,4 @@
-//! What repair says, and what becomes of it: replaced targets, slots that are whole, shards that are at home.
+//! Tests of the commands that repair sends: replacing targets, marking slots as repaired, and clearing overrides.
 
 use super::cluster::{GroupZero, empty_replica};
 use super::*;
@@ -9,7 +9,7 @@ use tenfour_metadata_client::api::index::{DisplacedShard, IndexDone, IndexReject
 use tenfour_placement::{ClusterMap, NodeState, TargetState};
 use tenfour_types::{NodeId, Override, ShardIndex, TargetId};
 
-/// Fourteen nodes with a target each, and their placement groups.
+/// Creates a cluster of fourteen nodes with one target each, and its placement groups.
 fn fourteen_nodes() -> GroupZero {
     let mut group_0 = GroupZero::new();
     for node in 1..=14 {
@@ -31,7 +31,7 @@ fn replace(group_0: &mut GroupZero, node: u32, target: u32) -> TargetId {
     }
 }
 
-/// The slots of a target that are not whole.
+/// Returns the target's slots that still await repair.
 fn moving(map: &ClusterMap, target: TargetId) -> Vec<(GroupId, ShardIndex)> {
     let slots = (0..).map(GroupId).zip(&map.groups).flat_map(|(group, row)| {
         ShardIndex::all().zip(&row.slots).map(move |(index, slot)| ((group, index), slot))
@@ -65,7 +65,7 @@ fn lost_target_is_replaced_in_one_epoch_with_unique_id() {
         assert_eq!(after.groups[group.0 as usize].slot(index).sources, [TargetId(5)]);
     }
 
-    // It is lost as well: asked for under the configured id.
+    // The replacement is lost too, and is replaced under the originally configured id.
     let second = replace(&mut group_0, 5, 5);
     assert!(second != first && second != other);
     assert_eq!(replace(&mut group_0, 5, first.0), second);
@@ -102,7 +102,7 @@ fn slot_is_repaired_only_by_report_from_move_epoch_or_later() {
     group_0.run(repaired(moved.epoch, next, &slots[..10])).unwrap();
     assert_eq!(moving(&map(&group_0), next), slots[10..]);
 
-    // The others move away and back: what was found before that says nothing about them any more.
+    // The remaining slots move away and back, so the earlier repair report no longer applies.
     group_0.run(state(5, NodeState::Out)).unwrap();
     group_0.run(state(5, NodeState::Up)).unwrap();
     let back = map(&group_0);
@@ -130,7 +130,7 @@ fn repaired_slots_create_epoch_without_moves() {
     assert_eq!(fences, [Fence::Epoch(Epoch(moved.epoch.0 + 1))]);
 }
 
-/// An index group that was fenced to epoch 5, in which slot 4 of group 0 moved, and stripes whose shards 3 and 4 are away.
+/// Creates an index group at epoch 5, in which slot 4 of placement group 0 moved, with stripes that have overrides for shards 3 and 4.
 fn replica_with_overrides() -> Replica {
     let mut replica = Replica::new();
     let at = |index| ShardIndex::new(index).unwrap();
@@ -157,7 +157,7 @@ fn stripe_of(sequence: u64) -> StripeId {
     StripeId { meta_group: GROUP, lease: LeaseId(1), counter: sequence * 1000 }
 }
 
-/// Stripes with overrides, and the shards that those are for.
+/// Lists the stripes with overrides, each with its overridden shard indexes.
 fn listed(replica: &Replica, after: Option<StripeId>, limit: u32) -> Vec<(StripeId, Vec<usize>)> {
     let query = IndexQuery::StripesWithOverrides { after, limit };
     let IndexResponse::Stripes(rows) = query_index(&replica.table, 1, &query).unwrap().response else {
@@ -183,7 +183,7 @@ fn override_is_cleared_only_if_it_and_home_are_unchanged() {
     assert_eq!(listed(&replica, None, 1), both[..1]);
     assert_eq!(listed(&replica, Some(stripe_of(1)), 9), both[1..]);
     let mut send = |command| replica.run(id(0, 0), command);
-    // Another override, no such stripe, a stripe without overrides, and a slot that moved in between.
+    // All are no-ops: a different override, an unknown stripe, a stripe without overrides, and a slot that has since moved.
     assert_eq!(send(clear_overrides_command(5, &[(1, 3, 78), (9, 3, 77), (3, 3, 77)])), Ok(IndexDone::Done));
     assert_eq!(send(clear_overrides_command(4, &[(1, 4, 78)])), Ok(IndexDone::Done));
     assert!(
@@ -215,7 +215,7 @@ fn override_is_relocated_unless_it_changed_meanwhile() {
         };
         IndexCommand::SpreadShards { shards: shards.iter().map(shard).collect() }
     };
-    // Another override, no such stripe, one without overrides, and a target that is about to leave.
+    // All are no-ops: a different override, an unknown stripe, a stripe without overrides, and a closed target.
     let no_op = spread(&[(1, 3, 78, 50), (9, 3, 77, 50), (3, 3, 77, 50), (1, 3, 77, 60)]);
     assert_eq!(replica.run(id(0, 0), no_op), Ok(IndexDone::Done));
     for _ in 0..2 {

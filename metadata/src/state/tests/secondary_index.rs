@@ -1,4 +1,4 @@
-//! The secondary index of the stripe table, beside the table itself.
+//! Tests the stripe table's secondary index against the table itself.
 
 use super::*;
 use crate::state::is_stripe_index_consistent;
@@ -13,7 +13,7 @@ fn shard(index: usize) -> ShardIndex {
     ShardIndex::new(index).unwrap()
 }
 
-/// An object of one stripe in a placement group, every fifth with a shard that is elsewhere.
+/// Stores a one-stripe object in a placement group. Every fifth has an override.
 fn put(replica: &mut Replica, sequence: u64) {
     let name = format!("k{sequence}");
     let mut command = put_command(id(1, sequence), &name, 5, etag(1), Precondition::None);
@@ -39,7 +39,7 @@ fn rows(replica: &Replica) -> Vec<StripeRow> {
     }
 }
 
-/// All pages of some selectors; `None` while there are no lists.
+/// Collects all pages of a `StripesAt` query. Returns `None` until the index has been backfilled.
 fn stripes_at(table: &dyn Table, selectors: &[StripeSelector], limit: u32) -> Option<Vec<StripeId>> {
     let (mut found, mut after) = (Vec::new(), None);
     loop {
@@ -69,7 +69,7 @@ fn index_is_backfilled_during_concurrent_changes() {
     for sequence in 41..=80 {
         backfill(&mut replica, 2);
         put(&mut replica, sequence);
-        // Behind and before what is listed.
+        // Delete rows on both sides of the backfill position.
         for deleted in [sequence - 40, 100 - sequence] {
             replica
                 .run(id(2, 2 * sequence + u64::from(deleted > 40)), delete_command(&format!("k{deleted}")))
@@ -141,7 +141,7 @@ fn id_range_query_does_not_read_rows() {
     assert_eq!(found, expected.map(|row| (row.id, row.group)).collect::<Vec<_>>());
 }
 
-/// Counts what is read of a table.
+/// Counts the seeks and rows read from a table.
 struct CountingTable<'a> {
     table: &'a MemoryTable,
     rows: Cell<u64>,
@@ -182,7 +182,7 @@ fn disk_query_reads_only_that_disks_rows() {
     assert_eq!(found, 500);
     assert!(rows < 3 * found && seeks < 5, "{rows} rows and {seeks} seeks for {found} stripes");
 
-    // What a node looks for again and again while nothing is away from it.
+    // The query that a node repeats while none of its shards is displaced.
     let slots: BTreeSet<StripeSelector> = (100..700)
         .map(|group| StripeSelector::OverrideFrom(GroupId(group), shard(group as usize % 14)))
         .collect();

@@ -1,4 +1,4 @@
-//! Settings of buckets, and the cluster's time.
+//! Tests of bucket settings and cluster time.
 
 use super::cluster::{GroupZero, empty_replica};
 use super::*;
@@ -57,7 +57,7 @@ fn object_lock_and_its_versioning_cannot_be_disabled() {
         "only the default retention should be removed"
     );
 
-    // It comes later, too, where versions are kept.
+    // Object Lock can also be enabled later, if versioning is enabled.
     let plain = create(&mut group_0, "plain", BucketSettings::default()).unwrap().id;
     assert_eq!(change(&mut group_0, plain, lock(None)), Err(ClusterRejection::VersioningOff));
     change(&mut group_0, plain, BucketChange::Versioning(Versioning::Enabled)).unwrap();

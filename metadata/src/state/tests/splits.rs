@@ -1,4 +1,4 @@
-//! A group that is split: what was there is in one of the two, once, and each serves its half.
+//! Tests of group splits: every row ends up in exactly one of the two groups, and each serves its half.
 
 use super::{
     BUCKET, GROUP, MIB, Replica, complete_command, create_command, delete_command, etag, id, key, manifest,
@@ -26,7 +26,7 @@ fn leaves(name: &str) -> bool {
     key_slot(BUCKET, name) % 2 == 1
 }
 
-/// Names that stay, and names that leave.
+/// Returns `count` keys that either move to the child or stay in the parent.
 fn names(count: usize, is_leaving: bool) -> Vec<String> {
     (0..)
         .map(|number| format!("key-{number:03}"))
@@ -65,7 +65,7 @@ fn check(replica: &Replica) {
     assert!(is_stripe_index_consistent(&replica.table).unwrap());
 }
 
-/// Announces the split, counts what leaves while more is written, and divides the group.
+/// Starts a split, counts the leaving usage while `meanwhile` writes, and divides the group. Returns the child.
 fn split(parent: &mut Replica, meanwhile: impl FnOnce(&mut Replica)) -> Replica {
     parent.fence(Fence::SplitStarted { parent: GROUP, child: CHILD, slots: slots() });
     parent.run(id(0, 0), IndexCommand::CountLeaving { limit: 3 }).unwrap();
@@ -116,7 +116,7 @@ fn split_partitions_keys_without_loss_or_duplicates() {
         let put = next();
         parent.run(put, put_command(put, name, 7, etag(1), Precondition::None)).unwrap();
     }
-    // Two objects in one stripe, one of each half.
+    // Two objects in one stripe, one from each half.
     let (row, _) = stripe(id(1, 500), 0, 100);
     for (name, offset) in [(&stay[0], 0), (&leave[0], 40)] {
         let put = next();
@@ -127,7 +127,7 @@ fn split_partitions_keys_without_loss_or_duplicates() {
             IndexCommand::PutObject { bucket: BUCKET, key: key(name), precondition, manifest, stripes };
         parent.run(put, command).unwrap();
     }
-    // An object of parts, and an upload that goes on.
+    // One completed multipart object, and two uploads in progress.
     let uploads: Vec<UploadId> = [&leave[1], &leave[2], &stay[2]]
         .map(|name| {
             let (create, part) = (next(), next());
@@ -176,13 +176,13 @@ fn split_partitions_keys_without_loss_or_duplicates() {
     assert_eq!((used(&parent).used, used(&child).used), (ours, theirs));
     assert_eq!((parent.rows(Space::Parts), child.rows(Space::Parts)), (1, 2));
 
-    // The upload goes on where its key is, with stripes of either name.
+    // The upload continues in its key's new group, even with stripe ids that name the parent.
     let part = next();
     let command = part_command(part, &leave[2], uploads[1], 2, 5);
     child.run(part, command.clone()).unwrap();
     let rejected = next();
     let again = part_command(rejected, &leave[2], uploads[1], 2, 5);
-    // Not recorded: the same command is sent again, to the right group.
+    // The rejection is not recorded, so that the same command can be resent to the right group.
     for _ in 0..2 {
         let error = parent.run(rejected, again.clone()).unwrap_err();
         assert!(matches!(error, IndexRejection::Malformed(_) | IndexRejection::Moved), "{error}");

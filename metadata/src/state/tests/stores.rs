@@ -1,4 +1,4 @@
-//! The same commands on every store: the same replies, and the same snapshot, byte for byte.
+//! Tests that the same commands give the same replies and byte-identical snapshots on every store.
 
 use super::*;
 use crate::table::{FjallStore, MemoryStore, SledStore, Store, digest, write_snapshot};
@@ -40,7 +40,7 @@ fn fill(store: &impl Store) -> Vec<IndexReply> {
         envelope(id, part_command(id, "big", upload, number, 5 * MIB))
     });
     batch(parts.collect());
-    // A manifest of many parts: a large value.
+    // A manifest with many parts exercises large values.
     let parts: Vec<_> =
         (1..=900).map(|number| (number, id(1, 20_000 + u64::from(number)), 5 * MIB)).collect();
     batch(vec![envelope(id(1, 30_000), complete_command(id(1, 30_000), "big", upload, &parts))]);
@@ -95,7 +95,7 @@ fn stores_produce_identical_replies_and_interchangeable_snapshots() {
     );
 }
 
-/// A store, whichever it is.
+/// An object-safe view of a `Store`.
 trait SnapshotTarget {
     fn install_snapshot(&self, snapshot: &mut &[u8]) -> [u8; 16];
     fn digest(&self) -> [u8; 16];

@@ -1,4 +1,4 @@
-//! What buckets hold, and the shares of their quotas. That it is counted right after any history, the tests of the models see.
+//! Tests of bucket usage and quota shares. The model tests check that usage is correct after arbitrary histories.
 
 use super::cluster::{GroupZero, empty_replica};
 use super::versions::{delete_version, put_version};
@@ -42,7 +42,7 @@ fn quota_share_is_enforced_to_the_byte() {
         "a duplicate should get the recorded rejection"
     );
 
-    // With less room than there is in use, what makes it no more is taken still.
+    // When usage is over the share, writes that do not increase it are still accepted.
     share(&mut replica, Some(0), Some(0));
     put(&mut replica, 8, "a", 9).unwrap();
     assert_eq!(put(&mut replica, 9, "a", 10), rejected(0, 1));
@@ -142,7 +142,7 @@ fn upload_with_many_parts_is_counted_in_its_own_step() {
             replica.run(id, part_command(id, name, upload, number, 1)).unwrap();
         }
     }
-    // The versions, of which there are none, and the first upload.
+    // These steps count the (empty) versions and the first upload.
     replica.count(4);
     replica.count(4);
     assert_eq!(replica.used(), None);

@@ -1,4 +1,4 @@
-//! Listings of versions: every page against a naive one of the whole, and what it costs.
+//! Tests version listings page by page against a naive model, and checks their cost.
 
 use super::listing::CountingTable;
 use super::versions::{delete_version, put_version, versions};
@@ -11,7 +11,7 @@ use std::cell::Cell;
 use tenfour_metadata_client::api::index::{ListRequest, VersionListEntry, VersionPage, VersionsRequest};
 use tenfour_types::{Attributes, VersionId, VersionRef, Versioning};
 
-/// Versions and markers of some keys, in this order.
+/// Creates a replica by writing versions and delete markers in the given order.
 fn replica_of(steps: &[(String, u8)]) -> Replica {
     let mut replica = Replica::new();
     for (sequence, (name, step)) in (1..).zip(steps) {
@@ -44,7 +44,7 @@ fn common_prefix(key: &str, request: &VersionsRequest) -> Option<String> {
     Some(key[..request.prefix.len() + at + delimiter.len()].to_owned())
 }
 
-/// A page as S3 defines it, from all versions in their order.
+/// Computes a page as S3 defines it, from the ordered list of all versions.
 fn naive(all: &[VersionListEntry], request: &VersionsRequest) -> (Vec<VersionListEntry>, bool) {
     let is_after = |key: &str, id: VersionId| {
         let Some((after, version)) = &request.after else { return true };
@@ -60,7 +60,7 @@ fn naive(all: &[VersionListEntry], request: &VersionsRequest) -> (Vec<VersionLis
         let upto = match version {
             None => None,
             Some(VersionRef::Id(upto)) => Some(upto.order),
-            // Where it is gone, all of the key are told again.
+            // If the null version is gone, all versions of the key are listed again.
             Some(VersionRef::Null) => Some(null.map_or(u64::MAX, |null| null.order)),
         };
         key > after.as_str() || (key == after && upto.is_some_and(|upto| id.order < upto))
@@ -106,7 +106,7 @@ proptest! {
             let VersionListEntry::Version(entry) = index.get(&all) else { unreachable!() };
             let version = VersionRef::Id(entry.attributes.id);
             if kind == 4 {
-                // Whoever empties a bucket deletes what a page told, and goes on behind it.
+                // A client that empties a bucket deletes the listed versions, and continues after the last one.
                 replica.run(id(1, 1000), delete_version(&entry.key, Some(version))).unwrap();
             }
             let version = match kind {
@@ -168,7 +168,7 @@ fn rows_under_common_prefix_or_marker_are_skipped() {
     assert_eq!((page.entries.len(), page.is_truncated), (1000, true));
     assert!(counting.seeks.take() <= 5 && counting.rows.take() <= 1002);
 
-    // A listing of objects does not see what is deleted.
+    // An object listing skips deleted keys without reading them.
     let objects =
         ListRequest { bucket: BUCKET, prefix: String::new(), delimiter: None, after: None, limit: 1000 };
     let IndexResponse::List(page) = query_index(&counting, 1, &IndexQuery::List(objects)).unwrap().response

@@ -1,4 +1,4 @@
-//! Versions of keys: commands in any order and repeated, against a model that is nothing but lists.
+//! Object versioning tests: random and retried commands, checked against a simple list-based model.
 
 use super::model::into_shared_stripe;
 use super::*;
@@ -13,9 +13,9 @@ use tenfour_metadata_client::api::index::{
 use tenfour_types::{Attributes, Retention, RetentionMode, VersionId, VersionRef, Versioning};
 
 const NAMES: [&str; 4] = ["a", "a\0", "a/b", "ü"];
-/// What the time is at first, milliseconds.
+/// Initial cluster time.
 const NOW_MS: u64 = 1000;
-/// Whatever is retained is retained for so long.
+/// Retention period of new versions that have one.
 const RETAINED_MS: u64 = 100;
 
 #[derive(Clone, Debug)]
@@ -57,7 +57,7 @@ fn ops() -> impl Strategy<Value = Vec<Op>> {
     prop::collection::vec(op, 1..100)
 }
 
-/// A version as a client may expect it.
+/// The expected client-visible state of a version.
 #[derive(Clone, Debug)]
 struct Version {
     command: CommandId,
@@ -79,17 +79,17 @@ impl Version {
     }
 }
 
-/// A version that is gone, and may be read still.
+/// A removed version, which reads in progress may still access.
 struct RemovedVersion {
     name: String,
     version: Version,
-    /// The log index at which.
+    /// Log index of the removal.
     at: u64,
 }
 
 type Parts = BTreeMap<u32, (CommandId, u64)>;
 
-/// What S3 says of versions, as plainly as can be. The newest of a key is the first.
+/// Reference model of S3 versioning. Each key's versions are ordered newest first.
 #[derive(Default)]
 struct Model {
     keys: BTreeMap<String, Vec<Version>>,
@@ -104,9 +104,9 @@ struct Model {
 }
 
 impl Model {
-    /// `made` is the id that the group gave to a new version: any that nobody has is right.
+    /// `assigned_id` is the id that the group assigned to a new version. The model accepts any unused id.
     fn apply(&mut self, envelope: &Envelope<IndexCommand>, assigned_id: VersionId, index: u64) -> IndexReply {
-        // Not recorded: what is below a number is delivered, however often that is said.
+        // Acknowledging events is idempotent, so the reply is not recorded.
         if matches!(envelope.command, IndexCommand::ForgetEvents { .. }) {
             return self.run(envelope, assigned_id);
         }
@@ -114,7 +114,7 @@ impl Model {
             return reply.clone();
         }
         self.index = index;
-        // What comes of dates is tried beside that.
+        // Date clamping is tested separately.
         let command = clamp_dates(&envelope.command, self.now_ms).into_owned();
         let reply = self.run(&Envelope { command, ..*envelope }, assigned_id);
         self.replies.insert(envelope.id, reply.clone());
@@ -285,7 +285,7 @@ impl Model {
         Ok(())
     }
 
-    /// Makes something the newest version of a key, and tells of it.
+    /// Adds `version` as the newest version of a key and queues `event`, if any.
     fn add(
         &mut self,
         name: &str,
@@ -319,7 +319,7 @@ impl Model {
         Ok(())
     }
 
-    /// Deletes a version for ever.
+    /// Permanently deletes a version.
     fn remove(&mut self, name: &str, at: usize, bypass: bool) -> Result<(), IndexRejection> {
         self.check_lock(&self.keys[name][at], bypass)?;
         let versions = self.keys.get_mut(name).unwrap();
@@ -356,11 +356,11 @@ impl Model {
         self.keys.values().flatten().any(|version| version.command == command)
     }
 
-    /// As a listing shows them all.
+    /// Returns all versions as a listing would.
     fn entries(&self) -> Vec<VersionListEntry> {
         let key_entries = |(name, versions): (&String, &Vec<Version>)| {
             let entry = |(at, version): (usize, &Version)| {
-                // Lists do not tell who may use it.
+                // Listings omit grants.
                 let mut attributes = version.attributes.clone();
                 attributes.set_access(attributes.owner().map(str::to_owned), None);
                 VersionListEntry::Version(VersionEntry {
@@ -397,7 +397,7 @@ fn satisfies(existing: Option<&Version>, precondition: &Precondition) -> Result<
     }
 }
 
-/// A replica, its model, and what was sent so far.
+/// A replica, its model, and the commands sent so far.
 struct Harness {
     replica: Replica,
     model: Model,
@@ -462,7 +462,7 @@ impl Harness {
         };
         let expected = self.model.apply(envelope, assigned_id, self.replica.index);
         if reply != expected {
-            // A completed upload is forgotten when the version that it became is gone and let go.
+            // The replica forgets a completed upload once the resulting version is deleted and released.
             let is_forgotten = match expected {
                 Ok(IndexDone::Completed { version, .. } | IndexDone::CompletedVersion { version, .. }) => {
                     !self.model.is_live(version)
@@ -611,7 +611,7 @@ impl Harness {
         }
     }
 
-    /// No version, the null one, one of the newest, or one that is gone.
+    /// Picks no version, the null version, one of the two newest, or a removed one.
     fn pick_version(&self, name: &str, which: usize) -> Option<VersionRef> {
         let version_ref = |version: &Version| VersionRef::Id(version.attributes.id);
         match which {
@@ -624,7 +624,7 @@ impl Harness {
         }
     }
 
-    /// One of the newest uploads.
+    /// Returns a recent upload; `age` 0 is the newest.
     fn upload(&self, age: usize) -> Option<(UploadId, &'static str)> {
         self.uploads.len().checked_sub(1 + age).and_then(|at| self.uploads.get(at)).copied()
     }
@@ -669,7 +669,7 @@ impl Harness {
                 assert_eq!(self.readable(name, version), Some(version.size));
             }
         }
-        // Who reads a version that is gone goes on.
+        // A removed version stays readable until every read watermark reaches its removal.
         let floor = self.reads_below.into_iter().min().unwrap_or(0);
         for RemovedVersion { name, version, at } in &self.model.removed {
             let is_readable = *at > floor && !version.attributes.is_marker;
@@ -693,7 +693,7 @@ impl Harness {
         assert!(events.eq(waiting), "{:?}", self.model.events);
     }
 
-    /// When all readers have gone on, the stripe table holds exactly the bytes of all versions and open uploads.
+    /// Releases all removed data, then checks that the stripe table holds exactly the bytes of all versions and open uploads.
     fn release_and_check(&mut self) {
         self.replica.release_all();
         let versions: u64 = self.model.keys.values().flatten().map(|version| version.size).sum();
@@ -706,7 +706,7 @@ impl Harness {
         assert_eq!(self.replica.used(), Some(Usage { objects, bytes: versions + parts }));
         assert!(is_stripe_index_consistent(&self.replica.table).unwrap());
         assert_eq!(self.replica.rows(Space::Past), 0);
-        // A null version that is kept has a row more, which says where.
+        // A null version that is noncurrent or a delete marker has an extra row that points to it.
         let is_noncurrent_null = |(at, version): &(usize, &Version)| {
             version.attributes.id.is_null() && (*at > 0 || version.attributes.is_marker)
         };
@@ -717,7 +717,7 @@ impl Harness {
     }
 }
 
-/// Who is told of all events.
+/// Notification target of all events.
 const TARGET: &str = "queue";
 
 fn notification(id: CommandId, kind: EventKind) -> Option<EventNotification> {
@@ -735,7 +735,7 @@ fn notification(id: CommandId, kind: EventKind) -> Option<EventNotification> {
     })
 }
 
-/// All versions, as a listing shows them.
+/// Lists all versions.
 pub(super) fn versions(replica: &Replica) -> Vec<VersionListEntry> {
     let request = VersionsRequest {
         bucket: BUCKET,
@@ -768,7 +768,7 @@ proptest! {
     }
 }
 
-/// A PUT into a bucket that keeps versions.
+/// Builds a PUT command for a versioned bucket.
 pub(super) fn put_version(
     id: CommandId,
     name: &str,
@@ -810,7 +810,7 @@ fn only_cluster_time_expires_retention() {
     assert_eq!(replica.run(id(1, 2), delete()), Err(IndexRejection::Locked), "cluster time has not been set");
     replica.fence(Fence::Time(499));
     assert_eq!(replica.run(id(1, 3), delete()), Err(IndexRejection::Locked));
-    // Neither does a command that knows of no versions destroy it.
+    // Commands that are unaware of versioning cannot destroy the locked version either.
     let plain = replica.run(id(1, 4), delete_command("k"));
     assert!(matches!(plain, Err(IndexRejection::Malformed(_))), "{plain:?}");
     let put = replica.apply(&put_envelope(id(1, 5), "k", 3, etag(2)));
@@ -856,7 +856,7 @@ fn object_without_attributes_uses_level_2_format() {
         replica.table.get(Space::Objects, &crate::state::keys::object(BUCKET, "k")).unwrap().unwrap()
     };
     assert_eq!(row(&replica), manifest.to_bytes());
-    // What had tags for a while, too.
+    // Adding and then removing tags restores the original encoding.
     let tag = |tags| IndexCommand::ChangeAttributes {
         bucket: BUCKET,
         key: key("k"),
@@ -868,7 +868,7 @@ fn object_without_attributes_uses_level_2_format() {
     assert_ne!(row(&replica), manifest.to_bytes());
     replica.run(id(1, 3), tag(Vec::new())).unwrap();
     assert_eq!(row(&replica), manifest.to_bytes());
-    // It is the null version, and the oldest, when the bucket begins to keep versions.
+    // Once versioning is enabled, the object becomes the null version and is the oldest.
     replica.run(id(1, 4), put_version(id(1, 4), "k", Versioning::Enabled, Attributes::default())).unwrap();
     let VersionListEntry::Version(oldest) = versions(&replica).remove(1) else { panic!() };
     assert_eq!((oldest.version, oldest.attributes.id), (id(1, 1), VersionId::default()));
@@ -901,7 +901,7 @@ fn live_bytes_are_correct_when_put_releases_objects_in_same_stripe() {
         }
         put
     };
-    // So much is to be let go before the object in the shared stripe that a watermark does not come to it, and the PUTs behind it do.
+    // Queue so much data for release ahead of the object in the shared stripe that the watermark does not reach it, and the later PUTs release it instead.
     let long = put_command(id(1, 1), "long", 3000 * MIB, etag(1), Precondition::None);
     replica.run(id(1, 1), long).unwrap();
     replica.run(id(1, 2), put(2, "a")).unwrap();

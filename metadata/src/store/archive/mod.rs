@@ -1,15 +1,12 @@
-//! The log archive: entries that were applied, kept in files of their own for replicas that were away.
+//! The log archive: applied entries, kept in separate files so that lagging replicas can catch up.
 //!
-//! Raft's log itself is short. All of it is read when a replica starts, sled needs memory for each of its rows, and its file never shrinks. So what a
-//! replica lacks that was away for an hour is not there any more, and is read here.
+//! The Raft log itself is kept short: a replica reads all of it at startup, sled needs memory for each row, and its file never shrinks. The entries needed by a replica that was offline for an hour have therefore been purged, and are read from the archive.
 //!
-//! It is a cache. Nothing waits until it is durable, what a power cut takes from it is missed by the checksums, and who misses an entry
-//! sends a snapshot instead. It has its bytes from all groups of a process together: the oldest segment goes first, whose ever it is, so that all groups
-//! reach about as far back, and on a full disk even those that are being written. Invariant: the segments of a group hold nothing but committed entries,
-//! since only what is applied is written to them; and of one log, since a new replica removes what it finds. Who has an entry committed does not compare it
-//! with what it is sent.
+//! The archive is a cache. Nothing waits for it to be durable, checksums detect what a power failure destroys, and a snapshot is sent if an entry is missing. All groups of a process share one size limit. The oldest segment of any group is evicted first, so that all groups reach about equally far back. On a full disk, even segments being written are evicted.
 //!
-//! Layout (stored): `archive/<group>-<index of the first entry>.entries` in the folder of the log store, of records:
+//! Invariant: a group's segments hold only committed entries (only applied entries are written) of a single log (a new replica removes any existing archive). A replica that has committed an entry does not compare it with the copy it is sent.
+//!
+//! On-disk layout: `archive/<group>-<index of the first entry>.entries` in the log store directory, a sequence of records:
 //! ```text
 //! length u32 of the entry, CRC-32C u32 of group (u16), index (u64) and entry, entry (postcard); numbers are little-endian
 //! ```
@@ -29,14 +26,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-/// A segment takes no more entries when it has grown to this, bytes.
+/// Size at which a new segment is started.
 const SEGMENT_BYTES: u64 = 8 << 20;
 const LENGTH_BYTES: usize = 4;
 const HEADER_BYTES: usize = LENGTH_BYTES + CRC_BYTES;
-/// After the archive could not be written to, nothing is for so long.
+/// How long writes are suspended after a write error.
 const FAILURE_BACKOFF: Duration = Duration::from_secs(60);
 
-/// The archive of one group. A clone is the same one.
+/// The archive of one group. Clones share state.
 #[derive(Clone)]
 pub(crate) struct GroupArchive(Arc<Shared>);
 
@@ -44,21 +41,21 @@ struct Shared {
     group: u16,
     segments: Arc<Segments>,
     writer: Mutex<Writer>,
-    /// Entries below it can be read.
+    /// Exclusive upper bound of the readable entries.
     end: AtomicU64,
-    /// From here to `end` there is no gap, unless segments were removed.
+    /// Entries in `begin..end` are contiguous, unless segments were removed.
     begin: AtomicU64,
 }
 
 #[derive(Default)]
 struct Writer {
     open: Option<OpenSegment>,
-    /// The entry that follows those that were written.
+    /// Index of the next expected entry.
     next: Option<u64>,
     paused_until: Option<Instant>,
 }
 
-/// The segment that is written.
+/// The segment being written.
 struct OpenSegment {
     file: File,
     first: u64,
@@ -71,8 +68,7 @@ impl GroupArchive {
         Self(Arc::new(Shared { group, segments, writer: Mutex::default(), end, begin }))
     }
 
-    /// Adds entries that follow each other and are committed. Where they do not follow those before, because a snapshot came in between, it begins anew.
-    /// Blocks for no longer than it takes to hand them to the operating system; if that fails, they are not in it, and nobody else fails.
+    /// Appends consecutive committed entries. If a snapshot left a gap before them, the group's archive restarts. Blocks for the write but does not sync. On a write error the entries are not archived, and the caller is unaffected.
     pub(crate) fn append(&self, entries: &[Entry]) {
         let (shared, mut writer) = (&*self.0, self.0.writer.lock());
         let is_paused = writer.paused_until.is_some_and(|until| Instant::now() < until);
@@ -81,20 +77,20 @@ impl GroupArchive {
         }
         if let Err(error) = shared.write(&mut writer, entries) {
             tracing::warn!(group = shared.group, %error, "failed to write to the log archive; restarting it in a minute");
-            // What comes next does not follow, and until then nobody may count on what is there.
+            // The failed write leaves a gap, so report no coverage until the archive restarts.
             shared.begin.store(u64::MAX, Ordering::Release);
             *writer =
                 Writer { next: Some(0), paused_until: Some(Instant::now() + FAILURE_BACKOFF), open: None };
         }
     }
 
-    /// Whether all entries from this one on are there.
+    /// Returns whether the archive holds all entries starting at `from`.
     pub(crate) fn covers(&self, from: u64) -> bool {
         let Shared { group, segments, begin, .. } = &*self.0;
         begin.load(Ordering::Acquire) <= from && segments.first(*group).is_some_and(|first| first <= from)
     }
 
-    /// Somebody needs the entries from here on, who cannot be served yet: they go last.
+    /// Pins the entries starting at `from` for a replica that cannot be served yet. Pinned entries are evicted last.
     pub(crate) fn pin_from(&self, from: Option<u64>) {
         self.0.segments.pin_from(self.0.group, from);
     }
@@ -103,7 +99,7 @@ impl GroupArchive {
         ArchiveReader::new(self.clone())
     }
 
-    /// Entries below it can be read.
+    /// Returns the exclusive upper bound of the readable entries.
     fn end(&self) -> u64 {
         self.0.end.load(Ordering::Acquire)
     }
@@ -150,7 +146,7 @@ fn push_record(records: &mut Vec<u8>, group: u16, entry: &Entry) -> io::Result<(
     Ok(())
 }
 
-/// What a record's checksum covers besides the entry, so that one in another's place is seen.
+/// Returns the key that a record's checksum covers in addition to the entry, so that misplaced records are detected.
 fn key(group: u16, index: u64) -> [u8; 10] {
     let mut key = [0; 10];
     key[..2].copy_from_slice(&group.to_le_bytes());
@@ -178,7 +174,7 @@ mod tests {
         Arc::new(segments)
     }
 
-    /// The indexes that can be read, in portions.
+    /// Reads `from..to` in batches and returns the indexes found.
     fn read(archive: &GroupArchive, from: u64, to: u64) -> Vec<u64> {
         let (mut reader, mut read) = (archive.reader(), Vec::new());
         loop {
@@ -208,7 +204,7 @@ mod tests {
         assert!(archive.covers(10) && !archive.covers(9));
         drop((archive, other));
 
-        // The tables were older than that, and entries are applied once more.
+        // After the restart the tables are behind the archive, so some entries are applied again.
         let archive = GroupArchive::new(1, open(dir.path(), 1 << 30));
         assert!(read(&archive, 10, 100).is_empty(), "the end of the log is unknown until the first append");
         archive.append(&[entry(35, 10), entry(36, 10), entry(37, 10)]);
@@ -224,7 +220,7 @@ mod tests {
         archive.append(&[entry(1, 10), entry(2, 10)]);
         archive.append(&[entry(90, 10), entry(91, 10)]);
         assert_eq!((read(&archive, 1, 100), read(&archive, 90, 100)), (vec![], vec![90, 91]));
-        // A start that did not see the gap finds it as it reads.
+        // A gap across a restart is only detected while reading.
         drop(archive);
         let archive = GroupArchive::new(1, open(dir.path(), 1 << 30));
         archive.append(&[entry(200, 10)]);
@@ -237,7 +233,7 @@ mod tests {
         let archive = GroupArchive::new(1, open(dir.path(), 1 << 30));
         (0..9).for_each(|index| archive.append(&[entry(index, 1_000_000)]));
         assert!(archive.covers(3));
-        // The segment is full, and the next one cannot be begun.
+        // The segment is full. Make creating the next one fail.
         std::fs::remove_dir_all(dir.path().join("archive")).unwrap();
         std::fs::write(dir.path().join("archive"), "").unwrap();
         archive.append(&[entry(9, 10)]);
@@ -264,7 +260,7 @@ mod tests {
         let segments = open(dir.path(), 3 * SEGMENT_BYTES);
         let archives = [1, 2].map(|group| GroupArchive::new(group, Arc::clone(&segments)));
         archives[0].pin_from(Some(0));
-        // Five segments of each.
+        // Five segments per group.
         for index in 0..45 {
             archives.iter().for_each(|archive| archive.append(&[entry(index, 1_000_000)]));
         }
@@ -285,7 +281,7 @@ mod tests {
         let segments = open(dir.path(), 1 << 30);
         let archives = [1, 2, 3].map(|group| GroupArchive::new(group, Arc::clone(&segments)));
         archives.iter().for_each(|archive| archive.append(&[entry(7, 1_000_000)]));
-        // As on a disk that fills up.
+        // Simulate a disk filling up.
         segments.set_limit(400_000);
         assert_eq!(segments.bytes(), 0);
         let held = archives[0].0.writer.lock().open.as_ref().map(|open| open.file.metadata().unwrap().len());

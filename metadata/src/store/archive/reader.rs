@@ -1,4 +1,4 @@
-//! Reads a group's archive, one entry after the other.
+//! Sequential reader for a group's log archive.
 
 use super::{GroupArchive, HEADER_BYTES, LENGTH_BYTES, key};
 use crate::raft_types::Entry;
@@ -8,21 +8,21 @@ use std::io::{self, BufReader, ErrorKind, Read};
 use tenfour_types::limits::RAFT_ENTRY_BYTES_MAX;
 
 const BUFFER_BYTES: usize = 256 << 10;
-/// No entry is longer, encoded.
+/// Maximum encoded size of an entry.
 const ENTRY_BYTES_MAX: usize = 2 * RAFT_ENTRY_BYTES_MAX;
 
-/// Reads on where it was, without a search.
+/// Keeps its position between calls, so that sequential reads need no search.
 pub(crate) struct ArchiveReader {
     archive: GroupArchive,
     open: Option<OpenSegment>,
 }
 
-/// A segment, before its entry `next`.
+/// An open segment, positioned at entry `next`.
 struct OpenSegment {
     file: BufReader<File>,
     first: u64,
     next: u64,
-    /// Where the segment behind it begins, if there was one.
+    /// First index of the following segment, if one existed when this one was opened.
     next_segment: Option<u64>,
 }
 
@@ -31,10 +31,10 @@ impl ArchiveReader {
         Self { archive, open: None }
     }
 
-    /// The entries from `from` on and below `to`, as far as they are there. The last one may exceed the bytes. Blocks.
+    /// Reads `from..to`, stopping at the first unavailable entry. The last entry may take the total over `bytes_max`. Blocking.
     pub(crate) fn read(&mut self, from: u64, to: u64, bytes_max: usize) -> Vec<Entry> {
         let (mut entries, mut bytes) = (Vec::new(), 0);
-        // Behind the end a record may be half written.
+        // A record past the end may be partially written.
         for index in from..to.min(self.archive.end()) {
             if bytes >= bytes_max {
                 break;
@@ -63,7 +63,7 @@ impl ArchiveReader {
         let group = self.archive.0.group;
         let open = self.open.as_mut().ok_or(ErrorKind::NotFound)?;
         match open.read_record(group, index) {
-            // It was the last segment when it was opened, and is full by now.
+            // This was the last segment when it was opened, but it may have filled up since.
             Err(error) if error.kind() == ErrorKind::UnexpectedEof && open.next_segment.is_none() => {
                 let found = self.find(index)?;
                 let open = self.open.insert(found);
@@ -93,7 +93,7 @@ impl ArchiveReader {
 }
 
 impl OpenSegment {
-    /// Length and checksum of the next record.
+    /// Reads the length and checksum of the next record.
     fn read_header(&mut self) -> io::Result<(usize, [u8; HEADER_BYTES - LENGTH_BYTES])> {
         let (mut length, mut crc) = ([0; LENGTH_BYTES], [0; HEADER_BYTES - LENGTH_BYTES]);
         self.file.read_exact(&mut length)?;

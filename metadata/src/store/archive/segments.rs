@@ -1,4 +1,4 @@
-//! The files of the log archive, of all groups of a process, and which of them go when it has grown too large.
+//! Tracks the log archive's segment files for all groups of a process, and evicts them when the archive exceeds its limit.
 
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -10,15 +10,15 @@ use std::time::{Duration, Instant, SystemTime};
 
 const DIR: &str = "archive";
 const EXTENSION: &str = ".entries";
-/// The archive takes no more than this part of what its disk would have free without it.
+/// The archive is limited to `1 / DISK_SHARE` of the disk space that would be free without it.
 const DISK_SHARE: u64 = 16;
-/// So often it is looked whether the disk has still room for it, while it does not grow.
+/// Interval between free space checks while the archive is not growing.
 const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Group and index of the first entry.
+/// Group and index of the segment's first entry.
 type SegmentId = (u16, u64);
 
-/// All segments. Whoever has one open reads it to its end, also when it is removed, unless it was being written.
+/// The segments of all groups. A reader can finish an open segment after its removal, unless it was still being written.
 pub(crate) struct Segments {
     dir: PathBuf,
     bytes_max: AtomicU64,
@@ -29,7 +29,7 @@ pub(crate) struct Segments {
 struct SegmentIndex {
     segments: BTreeMap<SegmentId, Segment>,
     bytes: u64,
-    /// By group: from which entry on somebody needs it.
+    /// First pinned entry of each group.
     pinned_from: BTreeMap<u16, u64>,
     last_space_check: Option<Instant>,
 }
@@ -40,7 +40,7 @@ struct Segment {
 }
 
 impl Segments {
-    /// Those in the folder of a log store. Nothing is written before [`Segments::set_limit`].
+    /// Loads the segments in a log store directory. Writes are disabled until [`Segments::set_limit`] is called.
     pub(crate) fn open(log_dir: &Path) -> Self {
         let (dir, mut inventory) = (log_dir.join(DIR), SegmentIndex::default());
         for entry in fs::read_dir(&dir).into_iter().flatten().flatten() {
@@ -55,7 +55,7 @@ impl Segments {
         Self { dir, bytes_max: AtomicU64::new(0), inventory: Mutex::new(inventory) }
     }
 
-    /// From now on it may take so much; with nothing it is removed.
+    /// Sets the size limit. Zero disables the archive and removes all segments.
     pub(crate) fn set_limit(&self, bytes_max: u64) {
         self.bytes_max.store(bytes_max, Ordering::Relaxed);
         let mut inventory = self.inventory.lock();
@@ -70,8 +70,7 @@ impl Segments {
         self.bytes_max.load(Ordering::Relaxed) > 0
     }
 
-    /// Begins a segment. Those of the group that begin at or behind it hold entries that are applied once more after a restart, and go; with
-    /// `is_gap` all others go too.
+    /// Creates a segment. Removes the group's segments that start at or after `first`, whose entries are being reapplied after a restart. With `is_gap`, removes all of the group's segments.
     pub(super) fn create(&self, group: u16, first: u64, is_gap: bool) -> io::Result<File> {
         let mut inventory = self.inventory.lock();
         let from = if is_gap { 0 } else { first };
@@ -88,7 +87,7 @@ impl Segments {
         Ok(file)
     }
 
-    /// Counts what was written to a segment. An error when it made way for others: what is written there is lost.
+    /// Accounts for bytes written to a segment. Fails if the segment was evicted, in which case the write is lost.
     pub(super) fn record_write(&self, group: u16, first: u64, bytes: u64) -> io::Result<()> {
         let mut inventory = self.inventory.lock();
         let segment = inventory.segments.get_mut(&(group, first)).ok_or(ErrorKind::StorageFull)?;
@@ -111,13 +110,13 @@ impl Segments {
         }
     }
 
-    /// The first entry of a group that is there.
+    /// Returns the index of a group's oldest archived entry.
     pub(super) fn first(&self, group: u16) -> Option<u64> {
         let inventory = self.inventory.lock();
         inventory.segments.range((group, 0)..=(group, u64::MAX)).next().map(|((_, first), _)| *first)
     }
 
-    /// The segment where an entry is, if it is anywhere: its first entry, and the first one of the segment behind it.
+    /// Finds the segment that would hold `index`. Returns its first index and that of the following segment.
     pub(super) fn find(&self, group: u16, index: u64) -> Option<(u64, Option<u64>)> {
         let inventory = self.inventory.lock();
         let (_, first) = *inventory.segments.range((group, 0)..=(group, index)).next_back()?.0;
@@ -138,7 +137,7 @@ impl Segments {
         inventory.bytes -= inventory.segments.remove(&name).map_or(0, |segment| segment.bytes);
     }
 
-    /// Removes what is too much.
+    /// Evicts segments to enforce the size limit. Pinned and open segments are evicted only above twice the limit.
     fn trim(&self, inventory: &mut SegmentIndex) {
         inventory.last_space_check = Some(Instant::now());
         let free = rustix::fs::statvfs(&self.dir).map(|disk| disk.f_bavail.saturating_mul(disk.f_frsize));
@@ -152,7 +151,7 @@ impl Segments {
                 continue;
             }
             let Some(last) = inventory.oldest_open().filter(|_| is_far_over_limit) else { return };
-            // Who writes it has it open, perhaps for long: its space is wanted now.
+            // The writer may keep the file open for a long time, so truncate it to free the space now.
             let emptied = File::options().write(true).open(self.path(last)).and_then(|file| file.set_len(0));
             if let Err(error) = emptied {
                 tracing::debug!(%error, "failed to truncate a log archive segment; its space is freed when it is closed");
@@ -173,7 +172,7 @@ impl Segments {
 }
 
 impl SegmentIndex {
-    /// The one that was begun first, but for those that are written, and for what is needed unless `takes_needed`.
+    /// Returns the oldest segment that is not being written. Skips pinned segments unless `include_pinned` is set.
     fn oldest(&self, include_pinned: bool) -> Option<SegmentId> {
         let pairs = self.segments.iter().zip(self.segments.keys().skip(1));
         let removable = pairs.filter(|((name, _), next)| {
@@ -183,7 +182,7 @@ impl SegmentIndex {
         removable.min_by_key(|((_, segment), _)| segment.created).map(|((name, _), _)| *name)
     }
 
-    /// Where each group has but one left: the one that was begun first and holds anything.
+    /// Returns the oldest non-empty segment. Used when each group has only its open segment left.
     fn oldest_open(&self) -> Option<SegmentId> {
         let filled = self.segments.iter().filter(|(_, segment)| segment.bytes > 0);
         filled.min_by_key(|(_, segment)| segment.created).map(|(name, _)| *name)

@@ -1,4 +1,4 @@
-//! Tests of the log store over whole processes, and by openraft's own suite.
+//! Tests of the log store: a power-cut test, and openraft's storage suite.
 
 mod power_cut;
 mod suite;

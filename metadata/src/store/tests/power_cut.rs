@@ -1,9 +1,6 @@
-//! The power-cut test: what was acknowledged is there after everything that was not flushed is gone.
+//! Checks that acknowledged entries survive a power cut.
 //!
-//! A child process appends entries of 1 B to 1 MiB to a log store on a real ext4 in a loop file, whose journal is committed
-//! every ten minutes only, and prints each acknowledged index. It is stopped in the middle; the image, which holds just what
-//! the kernel was told to write out, is copied, and the copy is mounted and read. Needs root and loop devices; without them it
-//! says loudly that it was skipped.
+//! A child process appends entries of 1 B to 1 MiB to a log store, and prints each acknowledged index. The store is on a loop-mounted ext4 whose journal commits only every ten minutes. The child is stopped midway, and the image, which holds only what the kernel was told to write, is copied, mounted and read. Requires root and loop devices; without them the test is skipped with a message.
 
 use crate::raft_types::{BatchBuilder, Entry, LogId, Vote};
 use crate::store::{Database, LogStore, Writer};
@@ -20,7 +17,7 @@ const IMAGE_BYTES: u64 = 256 << 20;
 const CHILD: &str = "TENFOUR_POWER_CUT_FOLDER";
 const GROUPS: u16 = 2;
 
-/// Deterministic sizes from 1 B to 1 MiB, mostly small, and bytes that tell their entry.
+/// Builds a deterministic batch of 1 B to 1 MiB, usually small, whose content identifies its entry.
 fn batch_of(group: u16, index: u64) -> BatchBuilder {
     let sizes = [1, 100, 700, 16_300, 40_000, 4_000, 300_000, 1, 1_048_000, 2_000];
     let size: usize = sizes[(index as usize * 7 + usize::from(group)) % sizes.len()];
@@ -45,7 +42,7 @@ fn open(dir: &Path) -> Vec<LogStore> {
     stores.collect()
 }
 
-/// Appends until it is killed; `group index` on standard output for each acknowledged entry.
+/// Appends until killed, printing the group and index of each acknowledged entry.
 #[test]
 fn child_that_appends() {
     let Some(dir) = std::env::var_os(CHILD) else { return };
@@ -144,7 +141,7 @@ fn every_acknowledged_entry_survives_a_power_cut() {
             break;
         }
     }
-    // The moment of the cut: nothing runs while the image is copied.
+    // Simulate the power cut: stop the child while the image is copied.
     assert!(run("kill", &["-STOP", &child.0.id().to_string()]));
     assert!(count > 40, "only {count} entries were acknowledged");
     std::fs::copy(&image, &copy).unwrap();

@@ -1,4 +1,4 @@
-//! openraft's own suite for stores, run over the log store and the state machine with both kinds of tables.
+//! Runs openraft's storage test suite on the log store and state machine, with both kinds of tables.
 
 use crate::raft::{StateMachine, Tables};
 use crate::raft_types::{StorageError, TypeConfig};
@@ -30,7 +30,7 @@ pub(super) fn open(dir: &Path, group: u16) -> (LogStore, StateMachine) {
 
 impl StoreBuilder<TypeConfig, LogStore, StateMachine, TempDir> for Builder {
     async fn build(&self) -> Result<(TempDir, LogStore, StateMachine), StorageError> {
-        // In memory where there is such a place: the suite opens a hundred stores, and what they sync is another test's business.
+        // Prefer tmpfs: the suite opens a hundred stores, and durability is tested elsewhere.
         let dir = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
         let (log, machine) = open(dir.path(), self.group);
         Ok((dir, log, machine))
@@ -67,7 +67,7 @@ mod reopened {
         Entry { log_id: id(index), payload: EntryPayload::Normal(batch.build()) }
     }
 
-    /// Votes, appends 0 to 19, purges up to 4, cuts off from 15 on.
+    /// Saves a vote, appends entries 0 to 19, purges up to 4, and truncates from 15.
     async fn fill(dir: &Path) {
         let (mut log, _machine) = open(dir, 1);
         log.save_vote(&Vote::new(3, 1)).await.unwrap();
@@ -126,7 +126,7 @@ mod reopened {
             wait_for_release(dir.path()).await;
             let (mut log, mut machine) = open(dir.path(), 1);
             assert_eq!(log_bounds(&mut log).await, (Some(id(4)), Some(id(14))));
-            // openraft does not wait for the snapshot with this.
+            // openraft purges without waiting for the snapshot to be installed.
             log.purge(id(50)).await.unwrap();
             assert_eq!(log_bounds(&mut log).await, (Some(id(50)), Some(id(50))));
             if is_installed {
@@ -163,7 +163,7 @@ mod reopened {
         let dir = tempfile::tempdir().unwrap();
         let (mut log, _machine) = open(dir.path(), 1);
         log.blocking_append((0..12).map(|index| entry(index, 1_040_000))).await.unwrap();
-        // With this the oldest leave the memory.
+        // This evicts the oldest entries from the cache.
         log.blocking_append([entry(12, 1)]).await.unwrap();
         for from in 0..12 {
             let entries = log.limited_get_log_entries(from, 13).await.unwrap();
@@ -185,7 +185,7 @@ mod reopened {
             "the range starts with purged entries"
         );
         assert_eq!(reader.limited_get_log_entries(5, 7).await.unwrap(), [entry(5, 100), entry(6, 100)]);
-        // Another leads, and has other entries from here on.
+        // A new leader replaces the entries from here on.
         log.truncate(id(15)).await.unwrap();
         log.blocking_append((15..20).map(|index| entry(index, 200))).await.unwrap();
         assert_eq!(
@@ -197,7 +197,7 @@ mod reopened {
         assert_eq!(reader.limited_get_log_entries(19, 20).await.unwrap(), [entry(19, 200)]);
     }
 
-    /// The writer's thread lets go of the database a moment after the last handle is gone.
+    /// Waits until the writer thread has released the database, shortly after the last handle is dropped.
     async fn wait_for_release(dir: &Path) {
         for _ in 0..200 {
             if Database::open(&dir.join("log")).is_ok() {

@@ -1,9 +1,6 @@
-//! When a slot that has moved here is called whole: not while that would narrow a stripe.
+//! Reports moved slots as complete, unless that would reduce a stripe's fault tolerance.
 //!
-//! A stripe that was stored while a node was away has some of its shards beside others'. Where there are few nodes, a slot may move to one of these
-//! before they are home, and that node has more of the stripe then than can be lost. So the slot keeps what held its shards before until
-//! the misplaced ones are home, which takes their nodes a moment. Longer than that nothing waits here: the next round looks again. A stripe that
-//! cannot be rebuilt any more has misplaced shards for good: a slot that only such stripes keep is called whole after a while.
+//! A stripe written while a node was down has several shards on one node. In a small cluster, a slot may move to that node before those shards are home, leaving it with more of the stripe than can be lost. So the slot keeps its previous holders until the misplaced shards are home. This waits only briefly; the next round checks again. An unrecoverable stripe stays misplaced forever, so a slot blocked only by such stripes is eventually reported anyway.
 
 use super::super::RoundError;
 use super::super::assignment::Assignment;
@@ -17,30 +14,29 @@ use tenfour_metadata_client::api::index::StripeSelector;
 use tenfour_types::{Epoch, GroupId, Scaled, ShardIndex, TargetId};
 use tokio::time::{Instant, sleep};
 
-/// Slots that are said to be whole in one command.
+/// Maximum number of slots per command.
 const BATCH_SLOTS: usize = 1024;
-/// Misplaced shards are waited for so long, and looked for so often.
+/// Maximum wait for misplaced shards in one round.
 const MISPLACED_TIMEOUT: Duration = Duration::from_secs(15);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// When the stripes that keep a slot have not become fewer for so long, it is called whole in spite of them.
+/// A slot is reported anyway once the number of stripes blocking it has not decreased for this long.
 const STUCK_AFTER: Duration = Duration::from_secs(3600);
 
 /// Slots of this node, with their targets.
 type Slots = BTreeMap<(GroupId, ShardIndex), TargetId>;
-/// How many stripes would be narrower by a slot that is called whole.
+/// For each slot, the number of stripes whose tolerance its completion would reduce.
 type WeakenedStripes = BTreeMap<(GroupId, ShardIndex), usize>;
 
-/// The slots that are not called whole yet, from round to round: the fewest stripes that kept each, and since when there are no fewer.
+/// Deferred slots, kept between rounds: the lowest number of blocking stripes seen, and when it was reached.
 #[derive(Default)]
 pub(in crate::repair) struct DeferredSlots(Mutex<BTreeMap<(GroupId, ShardIndex), (usize, Instant)>>);
 
 impl DeferredSlots {
-    /// Nothing moves here any more.
     pub(in crate::repair) fn clear(&self) {
         self.0.lock().clear();
     }
 
-    /// Which of the slots wait on.
+    /// Returns the slots that must stay deferred.
     fn still_deferred(&self, weakened: &WeakenedStripes, now: Instant) -> BTreeSet<(GroupId, ShardIndex)> {
         let mut waiting = self.0.lock();
         waiting.retain(|slot, _| weakened.contains_key(slot));
@@ -56,7 +52,7 @@ impl DeferredSlots {
 }
 
 impl Round<'_> {
-    /// Says which slots are whole. `full` are the targets that take no shard.
+    /// Reports the finished slots as complete. `full` holds the targets with no free space.
     pub(super) async fn complete_slots(
         &self,
         assignment: &Assignment<'_>,
@@ -96,7 +92,7 @@ impl Round<'_> {
         Ok(())
     }
 
-    /// Those of the slots that stripes with misplaced shards would be narrower by.
+    /// Counts, per slot, the stripes with misplaced shards whose tolerance its completion would reduce.
     async fn weakened_stripes(
         &self,
         slots: &Slots,
@@ -104,7 +100,7 @@ impl Round<'_> {
     ) -> Result<WeakenedStripes, RoundError> {
         let metadata = &self.worker.metadata;
         let map = metadata.refresh_map().await?;
-        // Where what held the shards before is lost, there is nothing to keep.
+        // If the previous holders are lost, deferring gains nothing.
         let has_sources = |(group, index): &&(GroupId, ShardIndex)| {
             map.row(*group).is_some_and(|row| map.guaranteed_holder(row.slot(*index)).is_some())
         };

@@ -1,4 +1,4 @@
-//! One target's scrubber: when a cycle begins, how fast it goes, and what is done with each copy.
+//! One target's scrubber: schedules and paces cycles, and verifies each copy.
 
 mod table;
 
@@ -18,26 +18,25 @@ use tenfour_types::shard_service::ShardError;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
-/// Copies listed at once.
+/// Copies per index page.
 const PAGE_COPIES: usize = 256;
-/// A cycle is to be through after this part of its time; the rest is for what slows it down.
+/// A cycle is paced to finish in this fraction of its period, leaving slack for delays.
 const CYCLE_FRACTION: (u64, u64) = (4, 5);
-/// A target with little on it is read at this pace and then left alone, bytes a second.
+/// Minimum pace; a nearly empty target finishes early.
 const BYTES_PER_SECOND_MIN: u64 = 1 << 20;
-/// Beside requests: so many times as long as a copy took, nothing is read.
+/// While the target serves requests, scrub idles for this multiple of each copy's read time.
 const IDLE_FACTOR: u32 = 3;
 const IDLE_MAX: Duration = Duration::from_secs(1);
-/// How often it is looked whether a cycle is due; a wish is noticed at once.
+/// Interval between checks whether a cycle is due. Requests are noticed immediately.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
-/// While so many bad shards wait for repair, no more are looked for; but in a cycle not for longer than this without their getting fewer.
+/// Scrub pauses while more bad shards than this await repair, for at most `REPAIR_WAIT_MAX` without progress per cycle.
 const PENDING_REPAIRS_MAX: usize = 1024;
 const REPAIR_WAIT_MAX: Duration = Duration::from_secs(600);
-/// How often the note for the next start is renewed.
+/// Interval between checkpoints.
 const SAVE_INTERVAL: Duration = Duration::from_secs(30);
-/// After an error, so long until the next try.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Why a cycle cannot go on now.
+/// Why a scrub step failed.
 #[derive(Debug, thiserror::Error)]
 enum ScrubError {
     #[error("failed to read the stripe table: {0}")]
@@ -55,13 +54,13 @@ pub(super) struct Scrubber {
     config: ScrubConfig,
     requested: watch::Receiver<u64>,
     state: ScrubState,
-    /// Where it stood when nothing that it had found was left to be mended.
+    /// The last state in which no finding awaited repair.
     safe_state: ScrubState,
-    /// How far the stripe table is compared.
+    /// The stripe table scan in progress.
     table: Option<TableScan>,
-    /// For how long this cycle may still wait for repair in vain.
+    /// Remaining time that this cycle may wait for repair without progress.
     repair_wait_budget: Duration,
-    /// Since when the target is served, and for how long it had been before.
+    /// When the scrubber started, and the target's earlier uptime in seconds.
     since: (Instant, u64),
     last_saved: Instant,
     /// Bytes of the target's copies.
@@ -93,7 +92,7 @@ impl Scrubber {
         }
     }
 
-    /// Cycle after cycle, until the target is out of service.
+    /// Runs cycles until the target is poisoned.
     pub(super) async fn run(mut self) {
         let saved = self.target.run_blocking(|target| target.load_value(STATE_KEY)).await.ok().flatten();
         self.state = saved.and_then(|bytes| ScrubState::from_bytes(&bytes)).unwrap_or_default();
@@ -102,7 +101,7 @@ impl Scrubber {
         while !self.target.is_poisoned() {
             self.publish_progress();
             if self.target.rebuild_progress().is_some() {
-                // Nobody knows yet what is missing.
+                // While the index is being rebuilt, missing shards cannot be identified.
                 sleep(POLL_INTERVAL).await;
                 continue;
             }
@@ -121,7 +120,7 @@ impl Scrubber {
         self.publish_progress();
     }
 
-    /// The next piece of the cycle, or a moment's rest.
+    /// Runs the next step of the cycle, or idles briefly.
     async fn step(&mut self) -> Result<(), ScrubError> {
         match self.state.phase {
             Phase::Table => {
@@ -135,7 +134,7 @@ impl Scrubber {
         Ok(())
     }
 
-    /// Reads the copies that follow.
+    /// Verifies the next page of copies.
     async fn read(&mut self, after: Option<ShardKey>) -> Result<(), ScrubError> {
         self.used_bytes = self.target.status().used_bytes;
         self.wait_for_repair().await;
@@ -194,7 +193,7 @@ impl Scrubber {
         }
     }
 
-    /// What is found is remembered in memory, and there is only so much of it. What cannot be mended keeps no cycle from its end.
+    /// Waits for repair to catch up, since findings are kept in memory. The wait is bounded, so that unrepairable shards cannot block a cycle.
     async fn wait_for_repair(&mut self) {
         let mut before = usize::MAX;
         loop {
@@ -210,7 +209,7 @@ impl Scrubber {
         }
     }
 
-    /// As fast as allowed when it is wished; else as fast as it has to be.
+    /// Returns the maximum rate for a requested cycle, or else the rate needed to finish on time.
     fn bytes_per_second(&self) -> u64 {
         let max = self.config.bytes_per_second;
         let Some(cycle) = self.config.cycle.filter(|_| !self.state.is_requested()) else { return max };
@@ -224,7 +223,7 @@ impl Scrubber {
         self.counters.set_state(self.target.id(), self.state, self.used_bytes);
     }
 
-    /// Keeps where it is, or where it was before it found what still waits to be rebuilt: after a restart nobody else would know.
+    /// Saves a checkpoint. While findings await repair, saves the position from before them, since a restart would forget them.
     async fn save_state(&mut self) {
         if self.last_saved.elapsed() < SAVE_INTERVAL {
             return;
@@ -235,7 +234,7 @@ impl Scrubber {
         }
         self.safe_state.uptime_s = self.state.uptime_s;
         let bytes = self.safe_state.to_bytes();
-        // It is kept without a promise.
+        // Best effort.
         let _ = self.target.run_blocking(move |target| target.save_value(STATE_KEY, &bytes)).await;
     }
 }

@@ -1,8 +1,6 @@
-//! The stripe table beside the index: which shards should be on the target and are not.
+//! Compares the stripe table with the index, to find shards that are missing from the target.
 //!
-//! Invariant: a shard is called missing only when its row, read again after the index was found to lack it, still names it here by the newest map, and the
-//! index lacks it still. A shard is durable before any row names it, so none that is on its way is taken for lost. Slots that are not whole are
-//! repair's business.
+//! Invariant: a shard is reported missing only if its row, read again after the index miss, still places it here under the newest map, and the index still lacks it. A shard is durable before any row references it, so one in flight is never mistaken for lost. Slots that are still moving are left to repair.
 
 use super::{ScrubError, Scrubber};
 use crate::scrub::progress::Finding;
@@ -13,15 +11,15 @@ use tenfour_placement::ClusterMap;
 use tenfour_types::{GroupId, ShardIndex, StripeRow, TargetId};
 use tokio::time::{Instant, sleep};
 
-/// A walk over the rows that concern the target.
+/// A scan of the rows that may have shards on the target.
 pub(super) struct TableScan {
     rows: RowScan,
-    /// Shards of the last page that the index lacks, as long as nobody has looked again.
+    /// Shards of the last page that the index lacks, pending confirmation.
     missing: Vec<ShardKey>,
 }
 
 impl Scrubber {
-    /// Compares the next page, or what an error left of the last one; whether that was all.
+    /// Compares the next page, or resumes the last one after an error. Returns whether the scan is finished.
     pub(super) async fn compare(&mut self) -> Result<bool, ScrubError> {
         let started = Instant::now();
         let mut table = match self.table.take() {
@@ -41,7 +39,7 @@ impl Scrubber {
             self.table = None;
         }
         self.wait_for_repair().await;
-        // Half of the time is left to whoever else asks.
+        // Idle half of the time, to leave capacity for other queries.
         sleep(started.elapsed()).await;
         Ok(is_last)
     }
@@ -60,7 +58,7 @@ impl Scrubber {
         Ok(false)
     }
 
-    /// Rows and map may have changed since they were read.
+    /// Rechecks missing shards, since rows and map may have changed.
     async fn confirm(&self, missing: &[ShardKey]) -> Result<(), ScrubError> {
         let mut rows = Vec::new();
         for key in missing {
@@ -78,7 +76,7 @@ impl Scrubber {
     }
 }
 
-/// What selects the rows whose shards may be on the target.
+/// Returns selectors for the rows that may have shards on the target.
 fn selectors(map: &ClusterMap, target: TargetId) -> Vec<StripeSelector> {
     let groups = (0..).map(GroupId).zip(&map.groups);
     let groups = groups.filter(|(_, row)| row.slots.iter().any(|slot| slot.target == target));

@@ -1,6 +1,6 @@
-//! Lost shards that the peer wants to have computed from ten others: they are sent like one of this node's own.
+//! Reconstructs a lost shard from ten others on a peer's behalf, and sends it like a local shard.
 //!
-//! Nobody waits for this: who is refused computes by himself. So it takes memory only where there is some now.
+//! This is best effort: a peer whose request is rejected reconstructs the shard itself. So it never waits for memory.
 
 use super::{FETCHES_MAX, Session, SessionError, StorageResponse};
 use crate::store::{Fetched, fetch_buffer_bytes};
@@ -9,8 +9,7 @@ use tenfour_types::limits::SHARD_BYTES_MAX;
 use tenfour_types::shard_service::{FromNode, ShardError};
 use tenfour_types::{ShardIndex, StripeRow};
 
-/// One part of so many of the staging memory stays free: two nodes that compute for each other would else wait for what they hold themselves, and
-/// clients with them.
+/// One part in this many of the staging memory stays free. Otherwise two nodes that reconstruct for each other could deadlock on memory, and block clients too.
 const RESERVE_DIVISOR: usize = 8;
 
 impl Session {
@@ -34,7 +33,7 @@ impl Session {
         };
         let pending = self.pending();
         self.fetching += 1;
-        // It ends by itself: each of the shards that it asks for comes within a time, or does not.
+        // The task always terminates, since each of its shard fetches has a timeout.
         tokio::spawn(async move {
             let result = helper.compute(row, index, memory).await;
             pending.send(StorageResponse::Computed { request, into, result });

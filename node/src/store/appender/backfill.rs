@@ -1,7 +1,6 @@
-//! What was read of segments that the index lacks comes into it, between the groups: the appender alone changes the index.
+//! Applies backfill batches (records scanned from unindexed segments) between group commits, since only the appender changes the index.
 //!
-//! Invariant: the gap becomes smaller only by what was read for this very gap. An index that was damaged meanwhile lacks everything again, and that may be
-//! the same gap by its numbers: so the index's generation is compared too.
+//! Invariant: the gap shrinks only through records scanned for that same gap. An index that was damaged meanwhile starts over with a gap that may have the same bounds, so the index's generation is compared too.
 
 use super::Appender;
 use crate::disk::Disk;
@@ -13,22 +12,21 @@ use crate::store::shared::Shared;
 use crate::store::space::State;
 use tenfour_types::shard_service::ShardError;
 
-/// Records of one segment, in their order.
+/// Records scanned from one segment, in order.
 pub(in crate::store) struct BackfillBatch {
-    /// What the index lacked when they were read.
+    /// The index's gap when the records were scanned.
     pub(in crate::store) gap: Gap,
-    /// And its generation then.
+    /// The index's generation at that time.
     pub(in crate::store) generation: u64,
-    /// What it lacks when it has them.
+    /// The gap that remains once they are applied.
     pub(in crate::store) remaining_gap: Option<Gap>,
-    /// The number of the segment.
+    /// Segment number.
     pub(in crate::store) segment: u32,
     pub(in crate::store) found: Vec<ScannedRecord>,
 }
 
 impl<D: Disk, M: RecordMemory> Appender<D, M> {
-    /// Notes what was read. Returns the copies of shards that were stored once more since, when nobody knew of them: they are to be buried, or a later
-    /// rebuild would list them when the others are gone.
+    /// Adds the batch to the index. Returns tombstones for copies of shards that were stored again while these copies were unindexed. Without them, a later rebuild would resurrect the old copies once the new ones are deleted.
     pub(super) fn apply_backfill(&self, batch: BackfillBatch) -> Result<Vec<Tombstone>, ShardError> {
         let BackfillBatch { gap, generation, remaining_gap, segment, found } = batch;
         let Shared { index, space, .. } = &*self.shared;
@@ -37,7 +35,7 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         }
         let mut superseded = Vec::new();
         for found in &found {
-            // Not under the lock: it may wait for the index's own files.
+            // Outside the lock, since this may block on index I/O.
             let redo = Redo::new(index, segment, found).map_err(|error| self.shared.index_failed(&error))?;
             let mut state = space.lock();
             if let Some((key, newest)) = redo.newest
@@ -54,7 +52,7 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         Ok(superseded)
     }
 
-    /// Has the index say that it lacks nothing, as soon as that is so.
+    /// Checkpoints once the gap is closed, which marks the index as complete.
     pub(super) fn checkpoint_if_backfilled(&self) {
         if self.shared.index.is_partial() && self.shared.space.lock().gap.is_none() {
             self.checkpoint();
@@ -62,7 +60,7 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
     }
 }
 
-/// Whether a copy was written after the index began to lack others.
+/// Returns whether `copy` was written after the end of the gap.
 fn was_written_since<F>(state: &State<F>, gap: &Gap, copy: &IndexRow) -> bool {
     let order = state.segments.get(&copy.segment).map_or(0, |segment| segment.header.order);
     (order, copy.offset) >= (gap.to, gap.end)

@@ -1,4 +1,4 @@
-//! When the new rows of the index are frozen, for maintenance to write, and when appending waits for that.
+//! Decides when the index's new rows are frozen for the maintenance thread to write, and when appends must wait for that.
 
 use super::Appender;
 use crate::disk::Disk;
@@ -7,11 +7,11 @@ use crate::store::record::RecordMemory;
 use crate::store::space::State;
 use std::time::{Duration, Instant};
 
-/// The log is checkpointed at least every so many segments.
+/// Maximum number of segments between checkpoints.
 const SEGMENTS_BEFORE_CHECKPOINT: u64 = 16;
-/// While the appender waits for a checkpoint it asks for one again every so often: the one under way may be older.
+/// Interval at which a waiting appender requests another checkpoint, since the one in progress may not cover enough.
 const CHECKPOINT_POLL: Duration = Duration::from_millis(50);
-/// A target that closes waits so long for a checkpoint under way. Without a last one, the next start only reads more.
+/// How long a closing target waits for a checkpoint in progress. Without a final checkpoint, the next start only has to replay more.
 const FINAL_CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl<D: Disk, M: RecordMemory> Appender<D, M> {
@@ -30,14 +30,14 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         }
     }
 
-    /// Freezes the new rows and leaves them to maintenance; nothing while an earlier checkpoint is still being written. Only the
-    /// appender may do this, and only between groups: everything before the position is then in the index. Not so after a write that failed: what
-    /// is left of its records has to be found, and erased, by the next start.
+    /// Freezes the new rows for the maintenance thread to write. Does nothing while an earlier checkpoint is being written.
+    ///
+    /// Only the appender may call this, and only between group commits, when everything before the log position is in the index. It is skipped after a failed write, whose torn records the next start must find and erase.
     pub(super) fn checkpoint(&self) {
         self.try_checkpoint();
     }
 
-    /// The same; whether rows were frozen.
+    /// Like `checkpoint`, but returns whether rows were frozen.
     fn try_checkpoint(&self) -> bool {
         if self.shared.health.is_poisoned() {
             return false;
@@ -52,7 +52,7 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         state.checkpoint.is_some()
     }
 
-    /// Leaves one of the whole log, also where an earlier one is still being written.
+    /// Checkpoints the whole log, waiting for an earlier checkpoint if necessary.
     pub(super) fn final_checkpoint(&self) {
         let started = Instant::now();
         while !self.try_checkpoint() && started.elapsed() < FINAL_CHECKPOINT_TIMEOUT {
@@ -69,7 +69,7 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         !state.stopping && !state.is_checkpoint_blocked && is_in_service
     }
 
-    /// Waits until the log up to here is in the index for good, then lets maintenance look for space again.
+    /// Waits until a durable checkpoint covers the log so far, then lets maintenance look for space again.
     pub(super) fn checkpoint_now(&self) {
         let order = self.shared.space.lock().position().order;
         self.wait_until(|state| state.checkpointed_order >= order);

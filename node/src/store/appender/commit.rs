@@ -1,8 +1,6 @@
-//! A group commit: all records that arrived together, written side by side, flushed once, answered after that.
+//! Group commit: records that arrived together are written contiguously, flushed once, and only then acknowledged.
 //!
-//! The steps are types: [`Batch`] is in memory, [`Written`] is on the disk but can still be lost, [`Flushed`] cannot. Only
-//! [`Flushed::confirm`] makes a [`Durable`], and only with a `Durable` can a store be answered with success, so an early
-//! acknowledgement does not compile.
+//! Each step is a type: [`Batch`] is in memory, [`Written`] is written but can still be lost, and [`Flushed`] cannot. Only [`Flushed::confirm`] creates a [`Durable`], and a successful response requires one, so an early acknowledgement does not compile.
 
 use crate::disk::{Disk, Engine};
 use crate::store::index::IndexRow;
@@ -14,21 +12,21 @@ use std::sync::atomic::Ordering;
 use tenfour_types::bugs::{Bug, is_planted};
 use tenfour_types::shard_service::ShardError;
 
-/// Proof that what it was handed out for is durable: `fdatasync` returned after the write, and the folder was still there then.
+/// Proof of durability: `fdatasync` returned after the write, and the target's directory still existed afterwards.
 #[derive(Debug)]
 pub struct Durable(());
 
-/// What became of a store: the memory comes back in any case.
+/// The result of a store. The buffer is always returned.
 pub struct StoreOutcome<M> {
-    /// The memory of the record.
+    /// The record's buffer.
     pub memory: M,
-    /// Durable, or why not; a refused record left nothing behind.
+    /// A rejected record leaves nothing behind.
     pub result: Result<Durable, ShardError>,
 }
 
-/// Called once, on a storage thread: it must only pass the outcome on.
+/// Called once, on a storage thread, so it must only forward the outcome.
 pub type StoreCallback<M> = Box<dyn FnOnce(StoreOutcome<M>) + Send>;
-/// As [`StoreCallback`], for deletions.
+/// Like [`StoreCallback`], for deletions.
 pub type DeleteCallback = Box<dyn FnOnce(Result<Durable, ShardError>) + Send>;
 
 /// Records that will be written and flushed together.
@@ -36,7 +34,7 @@ pub(in crate::store) struct Batch<F, M> {
     pub(in crate::store) position: Option<BatchPosition<F>>,
     records: Vec<Record<M>>,
     keys: HashSet<ShardKey>,
-    /// Shards that are durable already, or in `records`.
+    /// Stores of shards that are already durable, or already in `records`.
     duplicates: Vec<(M, StoreCallback<M>)>,
     bytes: usize,
 }
@@ -52,12 +50,12 @@ struct Record<M> {
     callback: StoreCallback<M>,
 }
 
-/// What the index is told of a record once it is durable.
+/// The index change to apply once a record is durable.
 #[derive(Clone, Copy)]
 pub(in crate::store) struct IndexUpdate {
     pub(in crate::store) key: ShardKey,
     pub(in crate::store) row: IndexRow,
-    /// The damaged copy that it takes the place of.
+    /// The copy that this record supersedes.
     pub(in crate::store) replaces: Option<IndexRow>,
 }
 
@@ -95,7 +93,7 @@ impl<F, M: RecordMemory> Batch<F, M> {
         self.records.push(Record { verified, update, callback });
     }
 
-    /// Writes all records as they lie, one after the other.
+    /// Writes all records contiguously, straight from their buffers.
     pub(in crate::store) fn write<D: Disk<File = F>>(
         self,
         engine: &mut D::Engine,
@@ -107,7 +105,7 @@ impl<F, M: RecordMemory> Batch<F, M> {
         let written = timing.writes.run(|| engine.write(&position.file, u64::from(position.offset), &parts));
         match timing.count_errors(written) {
             Ok(()) => Ok(Written(self)),
-            // No space is an error like any other here: the space was written before.
+            // ENOSPC is fatal like any other error here, since the segment's space was already written once.
             Err(error) => {
                 shared.health.poison("writing records", &error);
                 Err(self.fail(ShardError::TargetOut))
@@ -121,11 +119,11 @@ impl<F, M: RecordMemory> Batch<F, M> {
     }
 }
 
-/// On the disk, but a power cut can still take it.
+/// A batch that is written but not flushed, so a power loss can still drop it.
 pub(in crate::store) struct Written<F, M>(Batch<F, M>);
 
 impl<F, M: RecordMemory> Written<F, M> {
-    /// The one `fdatasync` of the group. When it fails the target is poisoned: it is never tried again.
+    /// Performs the batch's single `fdatasync`. A failure poisons the target, and is never retried.
     pub(in crate::store) fn flush<D: Disk<File = F>>(
         self,
         engine: &mut D::Engine,
@@ -142,11 +140,11 @@ impl<F, M: RecordMemory> Written<F, M> {
     }
 }
 
-/// On the disk for good, if the folder is still the target's.
+/// A batch that is durable, provided that the directory still belongs to the target.
 pub(in crate::store) struct Flushed<F, M>(Batch<F, M>);
 
 impl<F, M: RecordMemory> Flushed<F, M> {
-    /// Looks at the folder; only then are the records known to be where a restart will find them.
+    /// Checks the target's directory, which confirms that a restart will find the records.
     pub(in crate::store) fn confirm<D: Disk<File = F>>(
         self,
         shared: &Shared<D>,
@@ -164,7 +162,7 @@ impl<F, M: RecordMemory> Flushed<F, M> {
     }
 }
 
-/// Durable; to be noted in the index, then answered.
+/// A durable batch, to be added to the index and then acknowledged.
 pub(in crate::store) struct Confirmed<M> {
     pub(in crate::store) rows: Vec<IndexUpdate>,
     callbacks: Vec<(M, StoreCallback<M>)>,
@@ -178,7 +176,7 @@ impl<M> Confirmed<M> {
     }
 }
 
-/// Not durable; every one of the group is told.
+/// A batch that is not durable. All its stores receive the error.
 pub(in crate::store) struct FailedBatch<M> {
     callbacks: Vec<(M, StoreCallback<M>)>,
     error: ShardError,
@@ -192,7 +190,7 @@ impl<M> FailedBatch<M> {
     }
 }
 
-/// Writes records that come from the target itself, one after the other, and makes them durable; `what` is said when that fails.
+/// Writes and flushes records that the target itself produced. `what` names the operation in error messages.
 pub(in crate::store) fn write_durably<D: Disk>(
     engine: &mut D::Engine,
     shared: &Shared<D>,
@@ -213,7 +211,7 @@ pub(in crate::store) fn write_durably<D: Disk>(
     if shared.health.is_poisoned() { Err(ShardError::TargetOut) } else { Ok(Durable(())) }
 }
 
-/// A deletion of nothing: nothing has to become durable.
+/// Returns a `Durable` for an empty deletion, which has nothing to write.
 pub(in crate::store) fn durable_if_empty(tombstones: &[Tombstone]) -> Option<Durable> {
     tombstones.is_empty().then_some(Durable(()))
 }

@@ -1,8 +1,6 @@
-//! The thread that appends: it takes everything that has arrived, places it, and commits it as a group.
+//! The appender thread: takes all queued jobs, allocates space for them, and commits them as a group.
 //!
-//! While one group is flushed the next one gathers, so a flush serves as many records as the load brings, and a lone record waits
-//! for nobody. Invariant: sequences rise in the order of places; a group never spans two segments, and the old segment is flushed
-//! before anything is written to the new one.
+//! The next batch accumulates while one is flushed, so batches grow with the load and a lone record never waits. Invariants: sequence numbers increase with log position; a batch never spans two segments; and the old segment is flushed before anything is written to the new one.
 
 mod backfill;
 mod checkpoint;
@@ -29,19 +27,19 @@ use tenfour_erasure::crc64;
 use tenfour_types::record::Stamp;
 use tenfour_types::shard_service::ShardError;
 
-/// Jobs of one group commit.
+/// Maximum number of jobs per group commit.
 const BATCH_JOBS_MAX: usize = 256;
-/// Bytes of one group commit.
+/// Size at which a batch is committed.
 pub(super) const BATCH_BYTES_MAX: usize = 16 << 20;
-/// The group, possibly a new one, and the place: segment, offset, stamp.
+/// The batch (possibly a new one), and the allocated segment, offset and stamp.
 type Placed<F, M> = (Batch<F, M>, Result<(u32, u32, Stamp), ShardError>);
 
 pub(super) enum AppendJob<M> {
     Store(Verified<M>, StoreCallback<M>),
     Delete(Vec<ShardKey>, DeleteCallback),
-    /// From the target's own compactor.
+    /// Records relocated by the target's compactor.
     Move(MoveBatch, MoveResultSender),
-    /// From there too: what was read of segments that the index lacks. Without anything it is only looked whether a checkpoint is due.
+    /// Records that the compactor scanned from unindexed segments. `None` only checks whether a checkpoint is due.
     Backfill(Option<BackfillBatch>, MoveResultSender),
 }
 
@@ -52,7 +50,7 @@ impl<M: RecordMemory> AppendJob<M> {
                 callback(StoreOutcome { memory: record.into_memory(), result: Err(error) });
             }
             Self::Delete(_, callback) => callback(Err(error)),
-            // Nobody waits who has gone.
+            // The receiver may be gone.
             Self::Move(_, callback) | Self::Backfill(_, callback) => drop(callback.send(Err(error))),
         }
     }
@@ -63,7 +61,7 @@ pub(super) struct Appender<D: Disk, M> {
     pub(super) engine: D::Engine,
     queue: Arc<Queue<AppendJob<M>>>,
     pub(super) next_sequence: u64,
-    /// Where recovery found what is left of records, in the segment that is appended to.
+    /// Offsets of the torn records that recovery found in the active segment.
     torn: Vec<u32>,
 }
 
@@ -77,7 +75,7 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         Ok(Self { shared, engine, queue, next_sequence, torn })
     }
 
-    /// Commits group after group until the queue is closed, then leaves a checkpoint for maintenance to write.
+    /// Commits batches until the queue is closed, then leaves a final checkpoint for the maintenance thread to write.
     pub(super) fn run(mut self) {
         let mut jobs = Vec::new();
         if let Err(error) = self.erase_torn() {
@@ -100,7 +98,7 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
 
     fn append(&mut self, jobs: &mut Vec<AppendJob<M>>) {
         let mut batch = Batch::new();
-        // Backfill first, while no group is begun: what is stored now is a later copy of it.
+        // Apply backfills before starting a batch: shards stored now are newer copies.
         jobs.sort_by_key(|job| !matches!(job, AppendJob::Backfill(..)));
         for job in jobs.drain(..) {
             match job {
@@ -118,7 +116,7 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
                     }
                 }
                 AppendJob::Delete(keys, callback) => {
-                    // A commit of its own: a store before it must be in the index, one after it must not find what it removes.
+                    // Commit deletes separately: earlier stores must be in the index, and later ones must not see the deleted copies.
                     self.commit(batch);
                     batch = Batch::new();
                     callback(self.delete(&keys));
@@ -129,7 +127,7 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
                     let is_last = moves.records.is_empty();
                     drop(callback.send(self.relocate(moves)));
                     if is_last {
-                        // A segment that was emptied can be used again once the index says so for good.
+                        // An emptied segment can be reused only after a checkpoint.
                         self.checkpoint();
                     }
                 }
@@ -138,7 +136,7 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         self.commit(batch);
     }
 
-    /// Adds a record to the group, or to the list of those that are there already.
+    /// Adds a record to the batch, or to its duplicates if the shard is already stored.
     fn store(
         &mut self,
         mut batch: Batch<D::File, M>,
@@ -188,7 +186,7 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         batch
     }
 
-    /// A place for `length` bytes after those of the group; where there is none, the group is committed first.
+    /// Allocates `length` bytes directly after the batch. If they do not fit there, commits the batch first.
     pub(super) fn allocate(
         &mut self,
         mut batch: Batch<D::File, M>,
@@ -202,11 +200,11 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
             if self.shared.health.is_poisoned() {
                 return (batch, Err(ShardError::TargetOut));
             }
-            // It waits for this to end before it is rebuilt.
+            // The index rebuild waits for this append to end.
             if self.shared.index.is_broken() {
                 return (batch, Err(ShardError::Overloaded));
             }
-            // What is appended now could not be noted.
+            // The index could not record any further appends.
             if self.shared.index.recent_rows() >= ROWS_IN_MEMORY_MAX
                 && self.shared.space.lock().is_checkpoint_blocked
             {
@@ -243,8 +241,7 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         }
     }
 
-    /// Write, flush, look at the folder, note, answer. What a crash leaves behind, step by step: nothing or torn records, which the
-    /// scan passes over; whole records that nobody was told of; records that are in the segment and not yet in the index.
+    /// Writes, flushes, checks the directory, updates the index and acknowledges. Depending on the step, a crash leaves: nothing or torn records, which the scan skips; complete but unacknowledged records; or records that are in the segment but not yet in the index.
     fn commit(&mut self, batch: Batch<D::File, M>) {
         if batch.is_empty() {
             return;
@@ -279,12 +276,12 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         index.apply(rows.iter().map(|update| (update.key, Some(update.row))));
     }
 
-    /// Buries copies: durable tombstones first, then the index forgets them.
+    /// Deletes copies: first writes durable tombstones, then removes the index rows.
     fn delete(&mut self, keys: &[ShardKey]) -> Result<Durable, ShardError> {
         if self.shared.health.is_poisoned() {
             return Err(ShardError::TargetOut);
         }
-        // A copy that is not listed yet would come back.
+        // A copy that is not indexed yet would be resurrected.
         if self.shared.index.is_partial() {
             return Err(ShardError::Overloaded);
         }
@@ -292,7 +289,7 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         for key in keys {
             match self.shared.locate(key) {
                 Ok(row) => tombstoned.push((*key, row)),
-                // What is still listed lies in a segment that is gone, or has begun another life.
+                // Any remaining row points into a segment that was removed or reused.
                 Err(ShardError::NotFound | ShardError::Damaged) => self.shared.index.apply([(*key, None)]),
                 Err(error) => return Err(error),
             }
@@ -311,9 +308,7 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         proof.ok_or(ShardError::TargetOut)
     }
 
-    /// Writes zeroes over the heads of what recovery found torn, before anything is appended. A tombstone would not do: a later rebuild would
-    /// take the head for a newer copy of a shard whose good one it replaces, and then bury that. A crash before it is durable finds the
-    /// segment still the last one, and the torn records again.
+    /// Zeroes the headers of the torn records that recovery found, before anything is appended. A tombstone would not work: a later rebuild would treat the header as a newer copy that supersedes the good one, and then delete it. After a crash during this step, the segment is still the last one, so the torn records are found again.
     fn erase_torn(&mut self) -> std::io::Result<()> {
         let torn = std::mem::take(&mut self.torn);
         let file = self.shared.space.lock().active.as_ref().map(|head| Arc::clone(&head.file));

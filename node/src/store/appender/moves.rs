@@ -1,7 +1,6 @@
-//! Records that move within a target, so that the segment they leave can be used again.
+//! Relocates records within a target, so that their old segment can be reused.
 //!
-//! What a crash leaves behind, step by step: records that are there twice, of which the higher sequence counts; records whose old
-//! copy is not buried yet. Invariant: an old copy is buried only after the new one is durable and in the index.
+//! Depending on the step, a crash leaves duplicate records, of which the higher sequence wins, or old copies without a tombstone. Invariant: an old copy is tombstoned only after the new one is durable and indexed.
 
 use super::Appender;
 use super::commit::{Batch, IndexUpdate, write_durably};
@@ -14,27 +13,27 @@ use std::sync::mpsc::SyncSender;
 use tenfour_types::record::Stamp;
 use tenfour_types::shard_service::ShardError;
 
-/// A record that was read and found good, and where.
+/// A verified record and its current location.
 pub(in crate::store) struct MovedRecord {
     pub(in crate::store) row: IndexRow,
     pub(in crate::store) record: Verified<AlignedBuffer>,
 }
 
-/// What is appended again, in this order.
+/// Records and tombstones to append again, in that order.
 #[derive(Default)]
 pub(in crate::store) struct MoveBatch {
-    /// Together no longer than a segment.
+    /// Their total size must fit in a segment.
     pub(in crate::store) records: Vec<MovedRecord>,
-    /// Copies to be buried: those whose successors are durable, and those of tombstones that move.
+    /// Tombstones for copies whose replacements are durable, and tombstones that are being relocated.
     pub(in crate::store) tombstones: Vec<Tombstone>,
 }
 
-/// The old copies of what was moved: to be buried with the next moves.
+/// Delivers tombstones for the old copies of the moved records, to be written with a later batch.
 pub(in crate::store) type MoveResultSender = SyncSender<Result<Vec<Tombstone>, ShardError>>;
 
 impl<D: Disk, M: RecordMemory> Appender<D, M> {
     pub(super) fn relocate(&mut self, moves: MoveBatch) -> Result<Vec<Tombstone>, ShardError> {
-        // What a tombstone buries must not be read after it.
+        // Backfill must not scan a copy after its tombstone was applied.
         if self.shared.index.is_partial() {
             return Err(ShardError::Overloaded);
         }
@@ -48,7 +47,7 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
     fn move_records(&mut self, found: Vec<MovedRecord>) -> Result<Vec<Tombstone>, ShardError> {
         let mut records = Vec::with_capacity(found.len());
         for moving in found {
-            // Those that were buried or stored again since they were read stay where they are.
+            // Skip records that were deleted or stored again since they were read.
             if self.shared.find(&moving.record.key())? == Some(moving.row) {
                 records.push(moving);
             }

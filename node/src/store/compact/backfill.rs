@@ -1,10 +1,8 @@
-//! Reading segments that the index lacks into it, while the target is served.
+//! Scans unindexed segments into the index while the target keeps serving.
 //!
-//! They are read in the order in which they were written, so that later copies take the place of earlier ones, and tombstones find what they bury. While
-//! others use the disk it rests for a multiple of the time that it reads. What was read the appender notes; the checkpoints say how far it is, and the
-//! next start goes on from there.
+//! Segments are scanned in write order, so that later copies supersede earlier ones and tombstones find the copies they delete. While there are requests, the scan pauses for a multiple of its working time. The appender applies the results; checkpoints record the progress, and the next start resumes from there.
 //!
-//! Invariant: nothing is read before the appender has erased what a crash has left of records.
+//! Invariant: nothing is scanned until the appender has erased the torn records of a crash.
 
 use super::Compactor;
 use crate::disk::Disk;
@@ -21,24 +19,24 @@ use std::sync::mpsc::sync_channel;
 use std::time::{Duration, Instant};
 use tenfour_types::shard_service::ShardError;
 
-/// Shards whose records are noted together: those that are stored meanwhile wait for them.
+/// Shards per backfill batch. Concurrent stores wait while a batch is applied.
 const BATCH_SHARDS: usize = 256;
-/// It reads for so long; then, beside requests, it does not for so many times as long as that took.
+/// Duration of one scan slice. If there were requests, the scan then pauses `IDLE_FACTOR` times as long.
 const TIME_SLICE: Duration = Duration::from_millis(20);
 const IDLE_FACTOR: u32 = 3;
 const IDLE_MAX: Duration = Duration::from_secs(1);
-/// A segment of which a part cannot be read is read so often. With more than so many of them it is the disk that is going.
+/// Attempts to scan a partly unreadable segment. With more than `UNREADABLE_MAX` such segments, the disk is considered failed.
 const ATTEMPTS_MAX: u32 = 3;
 const UNREADABLE_MAX: usize = 8;
-/// Until rows that wait for a checkpoint have become fewer, or what went wrong has passed.
+/// Delay after an error, or while too many rows await a checkpoint.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
-/// Copies that are remembered to be buried.
+/// Maximum number of pending tombstones kept in memory.
 const PENDING_TOMBSTONES_MAX: usize = 64 << 10;
 
 type AppendQueue<M> = Queue<AppendJob<M>>;
 
 impl<D: Disk, M: RecordMemory> Compactor<D, M> {
-    /// Goes on until the index lacks nothing, or something goes wrong.
+    /// Scans until the index is complete or an error occurs.
     pub(super) fn backfill(&mut self) {
         if let Err(error) = self.read_gap() {
             tracing::debug!(%error, "index rebuild failed; will retry");
@@ -47,7 +45,7 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
     }
 
     fn read_gap(&mut self) -> Result<(), ShardError> {
-        // Answered when what is torn has been erased.
+        // Returns only once the appender has erased the torn records.
         submit(&self.queue, None)?;
         let (unread, generation) = {
             let state = self.shared.space.lock();
@@ -70,14 +68,14 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
             remaining_gap = read.remaining_gap;
             unreadable += usize::from(read.has_unreadable);
             if unreadable > UNREADABLE_MAX {
-                // What nobody can read would be taken for dead, and written over.
+                // Unreadable records would be treated as dead, and overwritten.
                 self.shared.health.poison("rebuilding the index", &"too many segments are unreadable");
                 return Err(ShardError::TargetOut);
             }
             self.shared.rebuild_progress.segment_read();
         }
         if let Some(gap) = remaining_gap {
-            // The last ones are not there.
+            // The gap's last segments do not exist.
             let empty_batch =
                 BackfillBatch { gap, generation, remaining_gap: None, segment: 0, found: Vec::new() };
             submit(&self.queue, Some(empty_batch))?;
@@ -86,7 +84,7 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
         Ok(())
     }
 
-    /// Reads a segment. Where a part of it cannot be read, it goes on lacking, unless this is the last try.
+    /// Scans a segment. A partly unreadable one stays in the gap, unless this is the last attempt.
     fn read_segment(
         &mut self,
         (gap, generation): (Gap, u64),
@@ -106,7 +104,7 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
         let mut scan = SegmentScanner::new(engine, &file, length, *header, FIRST_RECORD, false);
         let mut throttle = Throttle::new(shared);
         loop {
-            // What follows its end was written since, and may not be durable yet.
+            // Records past the gap's end were written later, and may not be durable yet.
             let is_in_gap = |found: &ScannedRecord| header.order < gap.to || found.offset < gap.end;
             let (mut found, mut shards, mut is_read) = (Vec::new(), 0, false);
             while shards < BATCH_SHARDS {
@@ -116,7 +114,7 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
                     break;
                 };
                 for key in keys(&record) {
-                    // The appender has to ask again, and is to wait for no disk then.
+                    // Warm the cache, so that the appender's own lookup does not wait for the disk.
                     shared.index.get(&key).map_err(|error| shared.index_failed(&error))?;
                     shards += 1;
                 }
@@ -142,15 +140,15 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
     }
 }
 
-/// What came of reading a segment.
+/// The result of scanning a segment.
 struct SegmentOutcome {
-    /// What the index lacks now.
+    /// The index's gap after the scan.
     remaining_gap: Option<Gap>,
-    /// A part of the segment cannot be read.
+    /// Whether part of the segment was unreadable.
     has_unreadable: bool,
 }
 
-/// Leaves the disk to others.
+/// Yields the disk to foreground requests.
 struct Throttle {
     started: Instant,
     requests: u64,
@@ -161,7 +159,7 @@ impl Throttle {
         Self { started: Instant::now(), requests: shared.health.requests.load(Ordering::Relaxed) }
     }
 
-    /// Rests after a while, if something was asked for meanwhile.
+    /// Pauses at the end of a time slice if there were requests during it.
     fn yield_if_busy<D: Disk>(&mut self, shared: &Shared<D>) {
         let took = self.started.elapsed();
         if took >= TIME_SLICE {
@@ -173,7 +171,7 @@ impl Throttle {
     }
 }
 
-/// The shards that a record speaks of.
+/// Returns the shard keys that a record refers to.
 fn keys(found: &ScannedRecord) -> Vec<ShardKey> {
     match &found.entry {
         Entry::Shard(shard) => vec![ShardKey::from(shard)],
@@ -182,7 +180,7 @@ fn keys(found: &ScannedRecord) -> Vec<ShardKey> {
     }
 }
 
-/// Has the appender note it.
+/// Submits a batch to the appender, and waits until it is applied.
 fn submit<M: RecordMemory>(
     queue: &AppendQueue<M>,
     batch: Option<BackfillBatch>,

@@ -1,41 +1,39 @@
-//! Which copies a target holds, page by page in the order of their stripes: for scrubbing, and for finding what nobody needs.
+//! Paginated listing of a target's copies in stripe order, for scrub and garbage collection.
 //!
-//! A page is a hint, not a promise: a copy that is stored, buried or moved meanwhile is in it or not. Who acts on one looks it up again.
+//! A page is only a hint: a copy that is stored, deleted or moved concurrently may or may not appear. Look a copy up again before acting on it.
 
 use super::{Index, IndexRow};
 use crate::store::record::ShardKey;
 use std::collections::BTreeMap;
 use tenfour_types::record::record_bytes;
 
-/// A copy that a target holds.
+/// A shard copy stored on a target.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct StoredCopy {
-    /// Its name.
     pub key: ShardKey,
-    /// Length of its payload.
     pub payload_bytes: u32,
-    /// What its record takes on the disk, bytes.
+    /// Size of the record on disk.
     pub record_bytes: u64,
-    /// Counts what a target writes: copies that are stored or moved later have a higher one.
+    /// The target's write sequence number. Copies stored or moved later have a higher one.
     pub sequence: u64,
 }
 
-/// Some of the copies of a target.
+/// One page of a target's copies.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Page {
-    /// In the order of their names; there may be none though others follow.
+    /// Sorted by key. May be empty even if more pages follow.
     pub copies: Vec<StoredCopy>,
-    /// After which name the next page begins; `None` when this is the last.
+    /// The key after which the next page starts; `None` on the last page.
     pub next: Option<ShardKey>,
 }
 
 impl Index {
-    /// The copies after a name, about `most` of them.
+    /// Returns up to about `limit` copies with keys greater than `after`.
     pub(in crate::store) fn page(&self, after: Option<ShardKey>, limit: usize) -> Result<Page, fjall::Error> {
         loop {
             let checkpoints = self.checkpoints();
             let page = self.page_between_checkpoints(after, limit)?;
-            // Rows that left the memory while fjall was read may have been met in neither. A checkpoint comes every few thousand rows.
+            // Retry if a checkpoint moved rows from memory to fjall during the read, since both lookups may have missed them. Checkpoints happen only every few thousand rows.
             if self.checkpoints() == checkpoints {
                 return Ok(page);
             }
@@ -55,7 +53,7 @@ impl Index {
                 new.push((*key, *row));
             }
         });
-        // There may be many times what a page holds: only those that can be in it are put in order.
+        // There may be far more unwritten rows than fit in a page, so sort only those that can be in it.
         if new.len() > limit {
             let mut keys: Vec<ShardKey> = new.iter().map(|(key, _)| *key).collect();
             next = Some(*keys.select_nth_unstable(limit).1);
@@ -102,7 +100,7 @@ mod tests {
             let frozen = index.freeze(Position::default(), CheckpointMeta::default).unwrap();
             index.write(&frozen).unwrap();
         };
-        // Enough that reading them takes longer than writing one.
+        // Enough rows that listing them takes longer than checkpointing one.
         index.apply((1000..15_000).map(|counter| (key(counter), row)));
         checkpoint();
         for counter in 0..20 {

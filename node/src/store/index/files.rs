@@ -1,8 +1,6 @@
-//! The index's own files: a fjall database, which may be damaged anywhere.
+//! The index's files: a fjall database, any part of which may be corrupt.
 //!
-//! fjall finds most damage by its checksums when it reads it, which may be long after it was opened: it says so by an error, or panics. What it does
-//! not tell is that a damaged journal has cost it the last rows of one keyspace and not of the other. So each checkpoint stands in both, and
-//! counts only when they agree. Invariant: nothing here panics, whatever the files hold.
+//! fjall detects most corruption by checksum when it reads the data, possibly long after opening, and then returns an error or panics. It does not report when a damaged journal has lost the last rows of only one keyspace. So each checkpoint is written to both keyspaces, and is valid only if the two agree. Invariant: nothing here panics, whatever the files contain.
 
 use super::FrozenRows;
 use super::format::{Checkpoint, SegmentSummary, is_mirrored};
@@ -19,14 +17,14 @@ const CACHE_BYTES: u64 = 16 << 20;
 const JOURNAL_BYTES_MAX: u64 = 64 << 20;
 const MEMTABLE_BYTES_MAX: u64 = 8 << 20;
 const OPEN_FILES_MAX: usize = 64;
-/// A single one can wait for itself: it both fills and empties the queue of what is to be done.
+/// A single fjall worker can deadlock, since it both fills and drains the work queue.
 const WORKERS: usize = 2;
 
 const CHECKPOINT: &str = "checkpoint";
-/// Before a segment's number.
+/// Key prefix for segment summaries, followed by the segment number.
 const SEGMENT: &str = "segment";
 
-/// Open until dropped, which waits for fjall's threads.
+/// The open database. Dropping it waits for fjall's threads.
 pub(super) struct IndexFiles(Option<OpenDatabase>);
 
 struct OpenDatabase {
@@ -36,7 +34,7 @@ struct OpenDatabase {
 }
 
 impl OpenDatabase {
-    /// Records that lived at the last checkpoint.
+    /// Returns the number of live records at the last checkpoint.
     fn live_records(&self) -> Result<u64, fjall::Error> {
         let mut records = 0;
         for entry in self.meta.prefix(SEGMENT) {
@@ -47,7 +45,7 @@ impl OpenDatabase {
     }
 }
 
-/// What fjall does, with an error in the place of a panic.
+/// Runs a fjall operation, converting a panic into an error.
 fn catch_panic<T>(work: impl FnOnce() -> Result<T, fjall::Error>) -> Result<T, fjall::Error> {
     let done = catch_unwind(AssertUnwindSafe(work));
     done.unwrap_or_else(|_| Err(io::Error::other("panicked while reading it").into()))
@@ -55,7 +53,7 @@ fn catch_panic<T>(work: impl FnOnce() -> Result<T, fjall::Error>) -> Result<T, f
 
 impl Drop for IndexFiles {
     fn drop(&mut self) {
-        // What is damaged may panic once more.
+        // A corrupt database may panic again on drop.
         let open = self.0.take();
         let _ = catch_panic(|| {
             drop(open);
@@ -91,17 +89,16 @@ impl IndexFiles {
         catch_panic(|| operation(self.0.as_ref().ok_or(fjall::Error::Unrecoverable)?))
     }
 
-    /// The last checkpoint.
     pub(super) fn checkpoint(&self) -> Result<Option<Checkpoint>, fjall::Error> {
         Ok(self.load_value(CHECKPOINT)?.and_then(|value| Checkpoint::from_bytes(&value)))
     }
 
-    /// Whether the rows are those of the last checkpoint. Of one that an earlier version wrote only that not all of them are lost can be told.
+    /// Returns whether the rows match the last checkpoint. For a checkpoint from an earlier version, this only detects the loss of all rows.
     pub(super) fn is_complete(&self) -> Result<bool, fjall::Error> {
         let checkpoint = self.load_value(CHECKPOINT)?;
         self.with_database(|open| match checkpoint {
             None => Ok(open.rows.is_empty()?),
-            // Of a later version.
+            // Written by a later version.
             Some(checkpoint) if Checkpoint::from_bytes(&checkpoint).is_none() => Ok(false),
             Some(checkpoint) if is_mirrored(&checkpoint) => {
                 Ok(open.rows.get(CHECKPOINT)?.is_some_and(|mark| *mark == *checkpoint))
@@ -114,7 +111,7 @@ impl IndexFiles {
         self.with_database(|open| Ok(open.rows.get(key.to_bytes())?.map(|value| value.to_vec())))
     }
 
-    /// At most so many rows after a name, as they are stored.
+    /// Returns up to `limit` encoded rows with keys greater than `after`.
     pub(super) fn rows_after(
         &self,
         after: Option<ShardKey>,
@@ -128,7 +125,7 @@ impl IndexFiles {
             let mut found = Vec::new();
             for row in open.rows.range(start..) {
                 let (key, value) = row.into_inner()?;
-                // The mark is none.
+                // Skip the checkpoint row.
                 if let Some(key) = ShardKey::from_bytes(&key) {
                     found.push((key, value.to_vec()));
                 }
@@ -140,7 +137,7 @@ impl IndexFiles {
         })
     }
 
-    /// Reads everything, so that what is damaged says so.
+    /// Reads every row, to detect corruption.
     pub(super) fn read_all(&self) -> Result<(), fjall::Error> {
         self.with_database(|open| {
             [&open.rows, &open.meta]
@@ -179,7 +176,7 @@ impl IndexFiles {
         self.with_database(|open| open.meta.insert(name, value))
     }
 
-    /// What the checkpoints have noted of each segment last.
+    /// Returns the latest checkpointed summary of each segment.
     pub(super) fn segment_summaries(&self) -> Result<BTreeMap<u32, SegmentSummary>, fjall::Error> {
         self.with_database(|open| {
             let mut segment_summaries = BTreeMap::new();

@@ -1,63 +1,60 @@
-//! What the index says of copies and segments, and how it becomes bytes.
+//! The index's record types and their encodings.
 
 use crate::store::fields::Fields;
 use crate::store::segment::SegmentHeader;
 
 const VERSION: u8 = 1;
-/// Of checkpoints and notes that say what the headers of the segments say. A version that does not know it takes the index for another
-/// target's, and rebuilds it: it would begin lives of segments of which the checkpoint does not tell.
+/// Version of checkpoints and summaries that include segment headers. Older releases treat such an index as another target's and rebuild it, as they must: they would start segment generations that the checkpoint does not record.
 const VERSION_WITH_HEADERS: u8 = 2;
-/// Of checkpoints that say what the index lacks. Earlier versions take it for damaged too: they would take segments for dead that are not read yet.
+/// Version of checkpoints that include a gap. Older releases rebuild these too, since they would treat unscanned segments as dead.
 const VERSION_WITH_GAP: u8 = 3;
 
-/// Where a copy lies.
+/// The location of a shard copy.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct IndexRow {
-    /// The number of its segment.
+    /// Segment number.
     pub segment: u32,
-    /// Where its record begins.
+    /// Offset of the record in the segment.
     pub offset: u32,
-    /// Length of its payload.
     pub payload_bytes: u32,
-    /// Its sequence.
     pub sequence: u64,
 }
 
-/// Up to where the segments are in fjall.
+/// The log position up to which all rows are in fjall.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub(in crate::store) struct Position {
-    /// The order of the segment's life.
+    /// Order of the segment's generation.
     pub(in crate::store) order: u64,
-    /// The offset in it.
+    /// Offset in that segment.
     pub(in crate::store) offset: u32,
-    /// The sequence of the next record.
+    /// Sequence number of the next record.
     pub(in crate::store) next_sequence: u64,
 }
 
-/// What the index lacks of the log, while it is rebuilt: lives of segments that are read one after the other. It may have a part of the first.
+/// The part of the log that a rebuilding index has not scanned yet: a range of segment generations, scanned in order. The first may be partly indexed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(in crate::store) struct Gap {
-    /// The order of the first.
+    /// Order of the first unindexed generation.
     pub(in crate::store) from: u64,
-    /// The order of the last.
+    /// Order of the last unindexed generation.
     pub(in crate::store) to: u64,
-    /// Up to where the last is lacking: what follows was written since.
+    /// End of the gap in the last segment. Later records were written after the rebuild started.
     pub(in crate::store) end: u32,
 }
 
 impl Gap {
-    /// Whether something of the life of this order may be lacking.
+    /// Returns whether the generation with this order may have unindexed records.
     pub(in crate::store) fn contains(&self, order: u64) -> bool {
         (self.from..=self.to).contains(&order)
     }
 
-    /// What is left when this life, and all before it, are read.
+    /// Returns the gap that remains once all generations up to `order` are scanned.
     pub(in crate::store) fn after(self, order: u64) -> Option<Self> {
         (order < self.to).then(|| Self { from: order + 1, ..self })
     }
 }
 
-/// What lives in a segment.
+/// Count and size of a segment's live records.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(in crate::store) struct LiveStats {
     pub(in crate::store) order: u64,
@@ -65,18 +62,18 @@ pub(in crate::store) struct LiveStats {
     pub(in crate::store) bytes: u64,
 }
 
-/// Up to where the segments are in fjall, and whose they are.
+/// The log position that fjall's rows cover, and the target they belong to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(in crate::store) struct Checkpoint {
     pub(in crate::store) target_generation: u64,
     pub(in crate::store) position: Position,
-    /// The notes have the headers of all lives with a lower order. `None` as long as an earlier version may open the target.
+    /// The summaries include the headers of all generations with a lower order. `None` while an earlier version may still open the target.
     pub(in crate::store) generations_below: Option<u64>,
-    /// What the index lacks of what lies before the position.
+    /// The unindexed part of the log before `position`.
     pub(in crate::store) gap: Option<Gap>,
 }
 
-/// What a checkpoint notes about a segment.
+/// A checkpoint's summary of one segment.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(in crate::store) struct SegmentSummary {
     pub(in crate::store) segment: u32,
@@ -85,10 +82,10 @@ pub(in crate::store) struct SegmentSummary {
     pub(in crate::store) tombstoned_generations: Vec<u64>,
 }
 
-/// What a checkpoint says beside the rows.
+/// The contents of a checkpoint other than its rows.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(in crate::store) struct CheckpointMeta {
-    /// Of the segments that have changed since the checkpoint before.
+    /// Summaries of the segments that changed since the previous checkpoint.
     pub(in crate::store) segments: Vec<SegmentSummary>,
     /// As in [`Checkpoint`].
     pub(in crate::store) generations_below: Option<u64>,
@@ -122,10 +119,10 @@ fn versioned(bytes: &[u8]) -> Option<Fields<'_>> {
     (*version == VERSION).then_some(Fields(body))
 }
 
-/// Length of a checkpoint that stands in one keyspace only, as earlier versions write it.
+/// Length of a checkpoint from an earlier version, which is stored in only one keyspace.
 const LEGACY_CHECKPOINT_BYTES: usize = 29;
 
-/// Whether the checkpoint stands beside the rows too.
+/// Returns whether the checkpoint is also stored in the "rows" keyspace.
 pub(in crate::store) fn is_mirrored(checkpoint: &[u8]) -> bool {
     checkpoint.len() > LEGACY_CHECKPOINT_BYTES
 }
@@ -146,7 +143,7 @@ impl Checkpoint {
         match gap {
             None => out.extend(generations_below.iter().flat_map(|order| order.to_le_bytes())),
             Some(Gap { from, to, end }) => {
-                // No life has the order 0.
+                // No generation has order 0.
                 for order in [generations_below.unwrap_or(0), from, to] {
                     out.extend_from_slice(&order.to_le_bytes());
                 }

@@ -1,27 +1,24 @@
-//! Where each copy lies. Nothing here is promised: the segments are the truth, and this is rebuilt from them whenever it is gone.
+//! The index from shard keys to record locations. The segments are the source of truth, and the index is rebuilt from them whenever it is lost.
 //!
-//! New rows live in memory. When there are many, they are frozen and written to fjall in one batch with the position in the
-//! segments up to which all rows are in it; at start the segments are replayed from that position. So a group commit costs no write
-//! here.
+//! New rows are kept in memory. Once there are enough, they are frozen and written to fjall in one batch, together with the log position that they cover; startup replays the segments from that position. So a group commit needs no index write.
 //!
-//! A checkpoint writes only what has changed since the one before, rows as well as notes about segments: fjall keeps the newest of each, and merges
-//! its files as they grow.
+//! A checkpoint writes only the rows and segment summaries that changed since the previous one: fjall keeps the newest of each, and merges its files as they grow.
 //!
 //! ```text
 //! keyspace "rows"   stripe [16] index [1] digest [16]  ->  version u8 = 1 | segment u32 | offset u32 | payload bytes u32 | sequence u64
-//!                   "checkpoint"  ->  the same as in "meta": else one of them has lost something
-//! keyspace "meta"   "checkpoint"  ->  version u8 | target's life u64 | order u64 | offset u32 | next sequence u64 |
-//!                                     1 u8: it stands in "rows" too | of version 2: the order below which the notes have all lives u64 |
-//!                                     of version 3: that, or 0, and what the index lacks: orders u64 .. u64, and an offset in the last u32
-//!                   "scrub"  ->  what the scrubber keeps of its cycle (`node/src/scrub/state.rs`)
-//!                   "segment" number u32 (big-endian)  ->  version u8 | of version 1: order u64, of version 2: header [64] |
+//!                   "checkpoint"  ->  the same as in "meta"; a mismatch means that one keyspace lost data
+//! keyspace "meta"   "checkpoint"  ->  version u8 | target generation u64 | order u64 | offset u32 | next sequence u64 |
+//!                                     1 u8: mirrored in "rows" | version 2: order below which all headers are summarised u64 |
+//!                                     version 3: that order, or 0, and the gap: orders u64 .. u64, end offset in the last u32
+//!                   "scrub"  ->  the scrubber's progress (`node/src/scrub/state.rs`)
+//!                   "segment" number u32 (big-endian)  ->  version u8 | version 1: order u64, version 2: header [64] |
 //!                                            live records u64 | live bytes u64 |
-//!                                            then, u64 each, the lives of the segments that its tombstones refer to
+//!                                            then, u64 each, the segment generations that its tombstones refer to
 //! ```
 //!
-//! An index that is rebuilt lacks rows meanwhile: that it has none says nothing then ([`Index::was_complete_since`]).
+//! During a rebuild the index is incomplete, so a missing row proves nothing ([`Index::was_complete_since`]).
 //!
-//! Invariant: a row is added only after what it points to is durable.
+//! Invariant: a row is added only after its record is durable.
 
 mod copies;
 mod files;
@@ -44,17 +41,17 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-/// New rows in memory before they are written to fjall.
+/// Number of new rows that triggers a checkpoint.
 pub(super) const ROWS_BEFORE_CHECKPOINT: usize = 16 << 10;
-/// New rows in memory at most: beyond, appending waits.
+/// Maximum number of new rows in memory. Beyond this, appends wait.
 pub(super) const ROWS_IN_MEMORY_MAX: usize = 4 * ROWS_BEFORE_CHECKPOINT;
-/// Shards remembered as damaged, so that a repaired copy is not taken for one that is already there.
+/// Maximum number of shards tracked as damaged. Tracking keeps a repaired copy from being mistaken for a duplicate.
 const DAMAGED_MAX: usize = 64 << 10;
 
-/// Indexes that are damaged so that not even their files can be removed.
+/// Maximum number of discarded indexes whose files could not be removed.
 const DAMAGED_INDEXES_MAX: u32 = 8;
 
-/// Said of an index that is damaged, with the reason.
+/// Logged, with the reason, when an index must be rebuilt.
 pub(super) const REBUILD_MESSAGE: &str =
     "the index is damaged or missing; rebuilding it from the shards on the disk, with no loss of data";
 
@@ -64,13 +61,13 @@ pub(super) type Rows = HashMap<ShardKey, Option<IndexRow>>;
 struct Layers {
     recent: Rows,
     frozen: Option<Arc<Rows>>,
-    /// How often frozen rows were written.
+    /// Number of checkpoints written.
     checkpoints: u64,
-    /// Up to where rows are written for certain.
+    /// The log position up to which rows are known to be written.
     written: Option<Position>,
 }
 
-/// Rows that wait to be written, with what belongs to them.
+/// Rows waiting to be written, with their checkpoint data.
 pub(super) struct FrozenRows {
     pub(super) rows: Arc<Rows>,
     pub(super) position: Position,
@@ -79,15 +76,15 @@ pub(super) struct FrozenRows {
 
 pub(super) struct Index {
     dir: PathBuf,
-    /// None while they are opened again, or rebuilt.
+    /// `None` while the files are being reopened or rebuilt.
     files: RwLock<Option<IndexFiles>>,
-    /// They are damaged, and not read any more.
+    /// The files are corrupt, and are no longer read.
     is_broken: AtomicBool,
     /// See [`Index::generation`].
     generation: AtomicU64,
     target_generation: u64,
     layers: RwLock<Layers>,
-    /// And whether a stripe may name the shard.
+    /// Shards with a damaged or missing copy, and whether a stripe may still reference each.
     damaged: Mutex<HashMap<ShardKey, bool>>,
 }
 
@@ -101,8 +98,7 @@ pub(super) enum RebuildReason {
 }
 
 impl Index {
-    /// Opens the index, which may be gone and is then empty; else why it has to be rebuilt: it is damaged, or not this target's. That is left
-    /// to the caller, who may find out that it is the disk.
+    /// Opens the index; a missing one opens as empty. The inner error is the reason why it must be rebuilt: it is corrupt, or belongs to another target. Rebuilding is left to the caller, which may find that the disk itself is failing.
     pub(super) fn open(
         dir: &Path,
         target_generation: u64,
@@ -116,13 +112,13 @@ impl Index {
         }
     }
 
-    /// Begins a new index.
+    /// Creates an empty index, discarding any existing one.
     pub(super) fn create(dir: &Path, target_generation: u64) -> Result<Self, fjall::Error> {
         discard(dir)?;
         Self::open_once(dir, target_generation)
     }
 
-    /// Another one in its place, with nothing in it.
+    /// Replaces this index with an empty one.
     pub(super) fn recreate(self) -> Result<Self, fjall::Error> {
         self.close();
         Self::create(&self.dir, self.target_generation)
@@ -140,7 +136,7 @@ impl Index {
         Ok(Self { dir: dir.to_owned(), files, is_broken, generation, target_generation, layers, damaged })
     }
 
-    /// While they are opened again or rebuilt, the error is that of files that cannot be opened now: whoever asks may come back.
+    /// While the files are being reopened or rebuilt, fails with EMFILE, which callers treat as transient.
     fn files(&self) -> Result<MappedRwLockReadGuard<'_, IndexFiles>, fjall::Error> {
         let closed = || fjall::Error::from(io::Error::from_raw_os_error(libc::EMFILE));
         if self.is_broken() {
@@ -149,8 +145,7 @@ impl Index {
         RwLockReadGuard::try_map(self.files.read(), Option::as_ref).map_err(|_| closed())
     }
 
-    /// Opens the files again, and reads them: after an error fjall writes nothing more, and does not say what its own threads have met. What was
-    /// written before has to be there. After an error they are closed, and this can be called again.
+    /// Reopens and reads the files, and checks that earlier checkpoints are still present. This is needed after an error, since fjall then stops writing and does not report its threads' errors. On failure the files stay closed, and this can be called again.
     pub(super) fn reopen(&self) -> Result<(), fjall::Error> {
         self.close();
         let files = IndexFiles::open(&self.dir)?;
@@ -162,19 +157,19 @@ impl Index {
         Ok(())
     }
 
-    /// Reads everything in the files, so that damage shows.
+    /// Reads every row, to detect corruption.
     pub(super) fn read_all(&self) -> Result<(), fjall::Error> {
         self.files()?.read_all()
     }
 
-    /// Closes the files: only what is in memory is known now.
+    /// Closes the files, leaving only the in-memory rows available.
     pub(super) fn close(&self) {
-        // Not under the lock: that waits for fjall's threads.
+        // Drop outside the lock, since that waits for fjall's threads.
         let old = self.files.write().take();
         drop(old);
     }
 
-    /// Leaves no damaged files for the next start, which might not notice.
+    /// Removes corrupt files, since the next start might not detect the corruption.
     pub(super) fn discard_if_broken(&self) -> io::Result<()> {
         let old = self.files.write().take_if(|_| self.is_broken());
         match old.map(drop) {
@@ -183,37 +178,37 @@ impl Index {
         }
     }
 
-    /// They are damaged: nothing is read from them any more. Whether that is news.
+    /// Marks the files as corrupt, so that they are no longer read. Returns false if they were marked already.
     pub(super) fn mark_broken(&self) -> bool {
         !self.is_broken.swap(true, Ordering::AcqRel)
     }
 
-    /// Whether they are damaged and not rebuilt yet.
+    /// Returns whether the files are corrupt and not yet rebuilt.
     pub(super) fn is_broken(&self) -> bool {
         self.is_broken.load(Ordering::Acquire)
     }
 
-    /// Rises whenever it begins to lack rows, also when it lacked others before, and when it has all again: odd while it lacks some.
+    /// A counter that is odd while the index is incomplete. It increases whenever a gap opens, even during another gap, and when the index is complete again.
     pub(super) fn generation(&self) -> u64 {
         self.generation.load(Ordering::Acquire)
     }
 
-    /// Whether it lacks rows, or would after a crash.
+    /// Returns whether the index is incomplete, or would be after a crash.
     pub(super) fn is_partial(&self) -> bool {
         !self.generation().is_multiple_of(2)
     }
 
-    /// Whether it has lacked no row since this was its generation. Only then does it say something that a row was not there.
+    /// Returns whether the index has been complete ever since `generation` was read. Only then does a missing row prove that there is no copy.
     pub(super) fn was_complete_since(&self, generation: u64) -> bool {
         generation.is_multiple_of(2) && self.generation() == generation
     }
 
-    /// From now on it lacks rows, until a checkpoint says that it has all.
+    /// Marks the index as incomplete until a checkpoint without a gap is written.
     pub(super) fn begin_gap(&self) {
         self.generation.fetch_add(1 + u64::from(self.is_partial()), Ordering::AcqRel);
     }
 
-    /// Goes on with the files and rows of another one, which was begun beside it. What is known of damaged copies stays known.
+    /// Takes over the files and rows of `rebuilt`. Keeps the damage marks of both indexes.
     pub(super) fn replace_with(&self, rebuilt: Self) {
         let mut layers = self.layers.write();
         let checkpoints = layers.checkpoints + 1;
@@ -231,7 +226,7 @@ impl Index {
         Ok(is_ours && files.is_complete()?)
     }
 
-    /// Where the copy lies, as far as the index knows.
+    /// Returns the copy's location, if it is indexed.
     pub(super) fn get(&self, key: &ShardKey) -> Result<Option<IndexRow>, fjall::Error> {
         {
             let layers = self.layers.read();
@@ -245,12 +240,12 @@ impl Index {
         Ok(self.files()?.row(key)?.and_then(|value| IndexRow::from_bytes(&value)))
     }
 
-    /// Checkpoints that were written since it was opened.
+    /// Returns the number of checkpoints written since the index was opened.
     pub(super) fn checkpoints(&self) -> u64 {
         self.layers.read().checkpoints
     }
 
-    /// At most so many rows that were written, after a name, in the order of names.
+    /// Returns up to `limit` checkpointed rows with keys greater than `after`, in key order.
     pub(super) fn written_rows(
         &self,
         after: Option<ShardKey>,
@@ -259,24 +254,24 @@ impl Index {
         self.files()?.rows_after(after, limit)
     }
 
-    /// Shows the rows that are not written, older ones first.
+    /// Visits the rows that are not checkpointed yet, frozen ones first.
     pub(super) fn for_each_unwritten_row(&self, visit: &mut dyn FnMut(&ShardKey, &Option<IndexRow>)) {
         let layers = self.layers.read();
         let frozen = layers.frozen.iter().flat_map(|rows| rows.iter());
         frozen.chain(&layers.recent).for_each(|(key, row)| visit(key, row));
     }
 
-    /// Notes where copies lie now, or that they are gone.
+    /// Records new locations; `None` removes a row.
     pub(super) fn apply(&self, rows: impl IntoIterator<Item = (ShardKey, Option<IndexRow>)>) {
         self.layers.write().recent.extend(rows);
     }
 
-    /// New rows in memory, frozen ones not counted.
+    /// Returns the number of new in-memory rows, excluding frozen ones.
     pub(super) fn recent_rows(&self) -> usize {
         self.layers.read().recent.len()
     }
 
-    /// Freezes the new rows; `None` while others are still being written.
+    /// Freezes the new rows. Returns `None` while earlier frozen rows are still being written.
     pub(super) fn freeze(
         &self,
         position: Position,
@@ -291,7 +286,7 @@ impl Index {
         Some(FrozenRows { rows, position, meta: make_meta() })
     }
 
-    /// Writes frozen rows and makes them durable. After an error the rows stay in memory, and the files have to be opened again.
+    /// Writes frozen rows durably. After an error, the rows stay in memory and the files must be reopened.
     pub(super) fn write(&self, frozen: &FrozenRows) -> Result<(), fjall::Error> {
         self.files()?.write(self.target_generation, frozen)?;
         let mut layers = self.layers.write();
@@ -305,32 +300,31 @@ impl Index {
         Ok(())
     }
 
-    /// What was kept under a name; a lost index has lost it too.
+    /// Loads a named value. Values are lost with the index.
     pub(super) fn load_value(&self, name: &str) -> Result<Option<Vec<u8>>, fjall::Error> {
         self.files()?.load_value(name)
     }
 
-    /// Keeps a value under a name. Not flushed: a power cut may bring the one before it back.
+    /// Saves a named value without flushing, so a power loss may restore the previous one.
     pub(super) fn save_value(&self, name: &str, value: &[u8]) -> Result<(), fjall::Error> {
         self.files()?.save_value(name, value)
     }
 
-    /// The last checkpoint.
     pub(super) fn checkpoint(&self) -> Result<Option<format::Checkpoint>, fjall::Error> {
         self.files()?.checkpoint()
     }
 
-    /// What its rows take on the disk, bytes.
+    /// Returns the disk space used by the rows.
     pub(super) fn disk_bytes(&self) -> u64 {
         self.files().map_or(0, |files| files.disk_bytes())
     }
 
-    /// What was noted of each segment when it had changed last.
+    /// Returns the latest checkpointed summary of each segment.
     pub(super) fn segment_summaries(&self) -> Result<BTreeMap<u32, SegmentSummary>, fjall::Error> {
         self.files()?.segment_summaries()
     }
 
-    /// Remembers that the copy on the disk is damaged, or gone: a store of the same shard must not be taken for a repetition.
+    /// Marks a copy as damaged or missing, so that a new store of the shard is not treated as a duplicate.
     pub(super) fn mark_damaged(&self, key: ShardKey) {
         let mut damaged = self.damaged.lock();
         if damaged.len() < DAMAGED_MAX || damaged.contains_key(&key) {
@@ -338,7 +332,7 @@ impl Index {
         }
     }
 
-    /// No stripe names the shard: it need not be stored again. A damaged copy stays known as one as long as it is there.
+    /// Records that no stripe references the shard, so it needs no repair. A damaged copy keeps its mark while it is present.
     pub(super) fn mark_unreferenced(&self, key: &ShardKey, is_present: bool) {
         let mut damaged = self.damaged.lock();
         match damaged.get_mut(key) {
@@ -347,17 +341,17 @@ impl Index {
         }
     }
 
-    /// The shards whose copies were found damaged or gone, not stored again since, and not set aside.
+    /// Returns the referenced shards whose copies are damaged or missing, and have not been stored again.
     pub(super) fn damaged(&self) -> Vec<ShardKey> {
         self.damaged.lock().iter().filter(|(_, is_referenced)| **is_referenced).map(|(key, _)| *key).collect()
     }
 
-    /// Whether the copy was found damaged, and not stored again since.
+    /// Returns whether the copy was found damaged, and has not been stored again.
     pub(super) fn is_marked_damaged(&self, key: &ShardKey) -> bool {
         self.damaged.lock().contains_key(key)
     }
 
-    /// Whether the copy may be damaged, forgetting it: it was found to be, or so many were that not all are remembered.
+    /// Clears the copy's mark, and returns whether it may be damaged: it was marked, or the set of marks is full.
     pub(super) fn take_damaged(&self, key: &ShardKey) -> bool {
         let mut damaged = self.damaged.lock();
         let are_all_known = damaged.len() < DAMAGED_MAX;
@@ -365,8 +359,7 @@ impl Index {
     }
 }
 
-/// Removes an index. First it gets another name: somebody may still be reading it, and must not write into the next one. What cannot be
-/// removed now stays under that name, and is tried again the next time.
+/// Removes an index. It is renamed first, so that a remaining user cannot write into its successor. Files that cannot be removed stay under the new name, and are retried on the next call.
 fn discard(dir: &Path) -> io::Result<()> {
     let names = (1..=DAMAGED_INDEXES_MAX).map(|number| {
         let mut name = dir.as_os_str().to_owned();
@@ -393,7 +386,7 @@ fn discard(dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Removes a folder, which need not be there.
+/// Removes a directory if it exists.
 fn remove(dir: &Path) -> io::Result<()> {
     match fs::remove_dir_all(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),

@@ -1,29 +1,27 @@
-//! Two queues of what is to be read, each with a thread of its own: a thread answers what it reads side by side when all of it is there, so who wants
-//! little would wait for those who want much.
+//! Separate queues for short and long reads, each with its own thread. A thread completes a batch only when all its reads are done, so in a shared queue short reads would wait for long ones.
 
 use super::Job;
 use crate::store::queue::{PushError, Queue};
 use std::sync::Arc;
 
-/// Fetches of more go with the long ones, bytes: objects that are no longer are stored whole in a stripe with others.
+/// Largest fetch in the short lane. Objects up to this size are packed whole into shared stripes.
 const SHORT_BYTES_MAX: u32 = 256 << 10;
 
-/// What waits to be read.
 pub(in crate::store) struct Lanes<M> {
-    /// Long ranges, whole copies, and all that is patient. Its thread leaves the short ones room on the disk.
+    /// Long ranges, whole copies and all background jobs. Its thread leaves disk capacity for the short lane.
     pub(in crate::store) long: Arc<Queue<Job<M>>>,
-    /// The rest.
+    /// Short foreground fetches.
     pub(in crate::store) short: Arc<Queue<Job<M>>>,
 }
 
 impl<M> Lanes<M> {
-    /// With room for so many jobs in each.
+    /// Creates lanes with `capacity` jobs each.
     pub(in crate::store) fn new(capacity: usize) -> Self {
         let short = Arc::new(Queue::new(capacity));
         Self { long: Arc::new(Queue::sibling(&short)), short }
     }
 
-    /// Adds a job; gives it back when its queue is full or closed.
+    /// Adds a job, or returns it if its queue is full or closed.
     pub(in crate::store) fn push(&self, job: Job<M>, is_background: bool) -> Result<(), PushError<Job<M>>> {
         let is_short = matches!(&job, Job::Fetch { request: range, .. } if range.bytes <= SHORT_BYTES_MAX);
         match (is_background, is_short) {
@@ -33,18 +31,17 @@ impl<M> Lanes<M> {
         }
     }
 
-    /// How many jobs wait.
     pub(in crate::store) fn len(&self) -> usize {
         self.long.len() + self.short.len()
     }
 
-    /// Takes no more; what waits is still done.
+    /// Rejects further jobs. Queued jobs are still executed.
     pub(in crate::store) fn close(&self) {
         self.long.close();
         self.short.close();
     }
 
-    /// All that waits, for when there is nobody left to take it.
+    /// Removes all waiting jobs. Used when the reader threads are gone.
     pub(in crate::store) fn drain(&self) -> impl Iterator<Item = Job<M>> {
         self.long.drain().into_iter().chain(self.short.drain())
     }

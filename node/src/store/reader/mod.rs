@@ -1,10 +1,8 @@
-//! The thread that reads: it takes everything that was asked for, reads it side by side, verifies, answers.
+//! The reader thread: takes a batch of requests, reads them concurrently, verifies them and responds.
 //!
-//! Nothing is answered that was not checked against its own header, its table's digest and the CRC of each block touched, but for blocks that
-//! the peer verifies itself; the stamp and the header say whether it is the record that was meant. Only the blocks asked for are read, and the first of the
-//! record, which holds header and table. A copy that cannot be read is to be rebuilt, elsewhere on the disk, as a damaged one is; a target
-//! on which that happens to several copies is taken out of service ([`ReadFailures`]). One that is out of service is still read: each block proves
-//! itself, and it may hold the last good copy. But none of its copies is called whole, since who hears that lets others go.
+//! All returned data is checked against its header, its table's digest and the CRC of each block, except for blocks that the peer verifies itself. The stamp and header confirm that it is the requested record. Only the requested blocks are read, plus the record's first block, which holds the header and table.
+//!
+//! An unreadable copy is treated like a damaged one, and rebuilt elsewhere on the disk; several of them take the target out of service ([`ReadFailures`]). A target that is out of service still serves reads, since each block has a checksum and it may hold the last good copy. But it never reports a copy as intact, since the caller might then delete other copies.
 
 mod lanes;
 mod unreadable;
@@ -30,52 +28,50 @@ use tenfour_types::limits::CRC_BLOCK_BYTES;
 use tenfour_types::record::{RECORD_BYTES_MAX, ShardHeader, Stamp, header_bytes, record_bytes};
 use tenfour_types::shard_service::{ShardError, ShardTable};
 
-/// Jobs that are read side by side.
+/// Maximum number of jobs read concurrently.
 const BATCH_JOBS_MAX: usize = 32;
-/// Long ones of them, where short ones came lately: the disk has a queue too, in which these would wait behind all that it was told before.
+/// Batch size of the long lane while there are short reads, which would otherwise wait behind the long ones in the device's own queue.
 const LONG_BATCH_UNDER_CONTENTION: usize = 2;
-/// Short ones count for so long.
+/// How long a short read limits the long lane's batches.
 const CONTENTION_WINDOW: Duration = Duration::from_secs(1);
-/// Whole copies that may wait to be verified.
+/// Maximum number of queued verifications.
 const VERIFIES_MAX: usize = 4096;
-/// A whole copy is read so often before it counts as unreadable.
+/// Attempts to read a whole copy before it counts as unreadable.
 const READ_ATTEMPTS: usize = 3;
 
-/// Memory that a fetch of so many bytes needs: the range and the record's first block, each up to whole disk blocks.
+/// Returns the buffer size for a fetch of `bytes`: the range and the record's first block, each rounded to whole disk blocks.
 pub const fn fetch_buffer_bytes(bytes: usize) -> usize {
     bytes.next_multiple_of(BLOCK_BYTES) + 2 * BLOCK_BYTES
 }
 
-/// Blocks of a shard, verified unless they were asked for unverified.
+/// Blocks of a shard, verified unless the fetch asked otherwise.
 pub struct Fetched<M> {
-    /// The memory that was given for it.
+    /// The caller's buffer.
     pub memory: M,
-    /// Where in it the bytes asked for lie.
+    /// Position of the requested bytes in `memory`.
     pub range: Range<usize>,
     /// The shard's length and block table.
     pub table: ShardTable,
 }
 
-/// Called once, on a storage thread: it must only pass the outcome on.
+/// Called once, on a storage thread, so it must only forward the outcome.
 pub type FetchCallback<M> = Box<dyn FnOnce(Result<Fetched<M>, (M, ShardError)>) + Send>;
-/// As [`FetchCallback`], for a copy that was read and verified as a whole.
+/// Like [`FetchCallback`], for the verification of a whole copy.
 pub type VerifyCallback = Box<dyn FnOnce(Result<(), ShardError>) + Send>;
 
-/// What to fetch.
 #[derive(Clone, Copy, Debug)]
 pub struct FetchRange {
-    /// Of which shard.
     pub key: ShardKey,
     /// First payload byte, a multiple of `CRC_BLOCK_BYTES`.
     pub offset: u32,
-    /// Bytes, up to the end of a block or of the payload.
+    /// Length, which must reach the end of a block or of the payload.
     pub bytes: u32,
 }
 
 pub(super) enum Job<M> {
     Fetch {
         request: FetchRange,
-        /// Whoever asked verifies the blocks.
+        /// The caller verifies the blocks.
         unverified: bool,
         memory: M,
         callback: FetchCallback<M>,
@@ -100,7 +96,7 @@ pub(super) struct Reader<D: Disk, M> {
     pub(super) unreadable: ReadFailures,
 }
 
-/// A fetch on its way.
+/// A fetch in progress.
 struct PendingFetch<F, M> {
     request: FetchRange,
     unverified: bool,
@@ -109,9 +105,9 @@ struct PendingFetch<F, M> {
     row: IndexRow,
     file: Arc<F>,
     generation: u64,
-    /// In memory: where the payload bytes asked for will lie.
+    /// Position of the requested payload bytes in `memory`.
     range: Range<usize>,
-    /// On disk: where the second read begins, and in memory what it fills; none when one read gets all.
+    /// Disk offset and memory range of the second read; `None` if one read covers everything.
     second: Option<(u64, Range<usize>)>,
     first_bytes: usize,
     result: io::Result<()>,
@@ -146,7 +142,7 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
             for fetch in started {
                 self.finish(fetch);
             }
-            // Scrub and repair ask for these: whoever fetches waits for one at most.
+            // Verifications come from scrub and repair. Do one per batch, so that a fetch waits for at most one.
             if let Some((key, callback)) = verifies.pop_front() {
                 let scratch = scratch.get_or_insert_with(|| AlignedBuffer::zeroed(RECORD_BYTES_MAX));
                 callback(self.verify(&key, scratch));
@@ -162,7 +158,7 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
         }
     }
 
-    /// Finds the copy and plans the reads.
+    /// Locates the copy and plans the reads.
     fn plan(&self, request: FetchRange, memory: &M) -> Result<ReadPlan<D::File>, ShardError> {
         let row = self.shared.locate(&request.key)?;
         let (file, generation) = self.open(row.segment)?;
@@ -208,7 +204,7 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
     fn finish(&mut self, fetch: PendingFetch<D::File, M>) {
         match self.check(&fetch) {
             Ok(table) => (fetch.callback)(Ok(Fetched { memory: fetch.memory, range: fetch.range, table })),
-            // The copy may have moved, or gone, between the look-up and the read.
+            // Blame the copy only if it was not moved or deleted between the lookup and the read.
             Err(error) if self.shared.locate(&fetch.request.key) == Ok(fetch.row) => {
                 if matches!(error, ShardError::Damaged | ShardError::Disk) {
                     tracing::warn!(target_id = %self.target, key = ?fetch.request.key, row = ?fetch.row, %error, "found a bad shard");
@@ -233,7 +229,7 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
         }
     }
 
-    /// Checks what was read for a fetch.
+    /// Verifies the data read for a fetch.
     fn check(&self, fetch: &PendingFetch<D::File, M>) -> Result<ShardTable, ShardError> {
         let PendingFetch { memory, request, row, generation, range, .. } = fetch;
         read_result(&fetch.result)?;
@@ -241,13 +237,13 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
         if !fetch.unverified || self.shared.index.is_marked_damaged(&request.key) {
             check_blocks(memory, request, range, &table)?;
         } else if !self.shared.is_current_generation(row.segment, *generation) {
-            // The segment is written anew: what was read behind the head may be other records' already.
+            // The segment was recycled, so the data after the header may belong to other records.
             return Err(ShardError::Damaged);
         }
         Ok(table)
     }
 
-    /// Reads and checks a whole record; once more when it moved meanwhile.
+    /// Reads and verifies a whole record, retrying once if it moved meanwhile.
     fn verify(&mut self, key: &ShardKey, scratch: &mut AlignedBuffer) -> Result<(), ShardError> {
         let before = self.shared.locate(key);
         match self.verify_once(key, scratch) {
@@ -256,7 +252,7 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
         }
     }
 
-    /// Tries more than once when the disk returns an error, and remembers what came of it.
+    /// Verifies a record, retrying after disk errors, and updates its damage mark.
     fn verify_once(&mut self, key: &ShardKey, scratch: &mut AlignedBuffer) -> Result<(), ShardError> {
         if self.shared.health.is_poisoned() {
             return Err(ShardError::TargetOut);
@@ -269,7 +265,7 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
             }
         }
         match checked {
-            // What a fetch found was the way to the disk, or has been mended since.
+            // Any earlier failure was a transient I/O fault, or has been repaired.
             Ok(()) => {
                 self.shared.index.take_damaged(key);
             }
@@ -306,7 +302,7 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
     }
 }
 
-/// Which bytes of the disk go where.
+/// Maps a fetch's disk ranges to positions in its buffer.
 struct ReadPlan<F> {
     request: FetchRange,
     row: IndexRow,
@@ -318,7 +314,7 @@ struct ReadPlan<F> {
 }
 
 impl<F> ReadPlan<F> {
-    /// `None` when the range is not one that can be verified.
+    /// Returns `None` if the range is not verifiable: empty, out of bounds or not block-aligned.
     fn new(request: FetchRange, row: IndexRow, file: Arc<F>, generation: u64) -> Option<Self> {
         let (offset, bytes, payload) =
             (request.offset as usize, request.bytes as usize, row.payload_bytes as usize);
@@ -385,7 +381,7 @@ fn read_result(result: &io::Result<()>) -> Result<(), ShardError> {
     }
 }
 
-/// Stamp, header and table: everything must be of this very copy.
+/// Checks that the stamp, header and table all belong to the expected copy.
 fn check_header(
     memory: &[u8],
     request: &FetchRange,
@@ -408,7 +404,7 @@ fn check_header(
     Ok(ShardTable { payload_bytes: header.payload_bytes, block_sums })
 }
 
-/// The blocks that were read.
+/// Verifies the CRCs of the blocks that were read.
 fn check_blocks(
     memory: &[u8],
     request: &FetchRange,

@@ -1,21 +1,20 @@
-//! When a disk is given up because of reads that fail.
+//! Decides when read failures take a disk out of service.
 //!
-//! One copy that cannot be read is a bad sector: the shard is rebuilt elsewhere on the same disk. Several different ones within a day are a disk
-//! that is going, and what is rebuilt on it would go with it. A copy counts once, however often it is tried.
+//! A single unreadable copy indicates a bad sector, and the shard is rebuilt elsewhere on the same disk. Several distinct ones within a day indicate a failing disk, which would also lose whatever is rebuilt on it. Each copy counts once, however often it is retried.
 
 use crate::store::index::IndexRow;
 use std::time::{Duration, Instant};
 
-/// Different copies that may be unreadable within [`WINDOW`]; one more, and the target is taken out of service.
+/// Maximum number of distinct unreadable copies within [`WINDOW`]. One more takes the target out of service.
 const COPIES_MAX: usize = 8;
 const WINDOW: Duration = Duration::from_secs(24 * 3600);
 
-/// Where copies lay that could not be read, and when that was noticed.
+/// Segment, offset and detection time of each unreadable copy.
 #[derive(Default)]
 pub(in crate::store) struct ReadFailures(Vec<(u32, u32, Instant)>);
 
 impl ReadFailures {
-    /// Notes that a copy cannot be read, and says whether the disk is to be given up.
+    /// Records an unreadable copy, and returns whether to take the disk out of service.
     pub(in crate::store) fn record_and_check(&mut self, copy: &IndexRow, now: Instant) -> bool {
         self.0.retain(|(.., noticed)| now.saturating_duration_since(*noticed) < WINDOW);
         if self.0.iter().all(|(segment, offset, _)| (*segment, *offset) != (copy.segment, copy.offset)) {

@@ -1,6 +1,6 @@
-//! What the index lacks while it is rebuilt and the target is served.
+//! Tracks the unindexed part of the log (the gap) while the index is rebuilt online.
 //!
-//! Invariant: no segment of it begins another life, though nothing seems to live there, before a checkpoint says that the index has what it holds.
+//! Invariant: a segment in the gap looks empty, but is not recycled until a checkpoint records that it is indexed.
 
 use super::{Segment, State};
 use crate::store::index::Gap;
@@ -8,23 +8,23 @@ use crate::store::segment::SegmentHeader;
 use tenfour_types::limits::SHARD_BYTES_MIN;
 use tenfour_types::record::record_bytes;
 
-/// What a row of the index takes on the disk, bytes.
+/// Disk space per index row.
 const ROW_BYTES: u64 = 64;
 
 impl<F> State<F> {
-    /// Whether the index lacks what a life of this order holds, or would lack it again after a crash.
+    /// Returns whether the generation with this order is unindexed, or would be after a crash.
     pub(in crate::store) fn is_unindexed(&self, order: u64) -> bool {
         [self.gap, self.checkpointed_gap].iter().flatten().any(|gap| gap.contains(order))
     }
 
-    /// What the rows can take on the disk that the index lacks: as much as if each record were as short as any.
+    /// Returns an upper bound on the disk space for the missing rows, assuming that all records have the minimum size.
     pub(in crate::store) fn unindexed_rows_bytes(&self, segment_bytes: u64) -> u64 {
         let unindexed =
             self.segments.values().filter(|segment| self.is_unindexed(segment.header.order)).count();
         unindexed as u64 * (segment_bytes / record_bytes(SHARD_BYTES_MIN) as u64) * ROW_BYTES
     }
 
-    /// Begins to count anew for an index that lacks everything that was written so far.
+    /// Resets the accounting for a new, empty index: everything written so far becomes the gap.
     pub(in crate::store) fn mark_all_unindexed(&mut self) {
         self.gap = match &self.active {
             Some(_) => {
@@ -46,7 +46,7 @@ impl<F> State<F> {
         (self.checkpointed_order, self.checkpointed_gap) = (0, None);
     }
 
-    /// What the index lacks, and the segments that hold it, in the order in which they were written.
+    /// Returns the gap and its segments, in write order.
     pub(in crate::store) fn unindexed_segments(&self) -> Option<(Gap, Vec<SegmentHeader>)> {
         let gap = self.gap?;
         let headers = self.segments.values().map(|segment| segment.header);
@@ -82,7 +82,7 @@ mod tests {
             });
         }
         let (end, limit) = (FIRST_RECORD + 4096, 8 << 20);
-        // The last one was made ahead.
+        // The last segment is preallocated.
         state.active = Some(WriteHead { number: 4, file: Arc::new(()), end, zeroed: limit, limit });
         state.checkpointed_order = 5;
         assert_eq!(state.recyclable(), [0, 1, 2, 3, 5]);
@@ -92,7 +92,7 @@ mod tests {
         assert_eq!((state.totals, state.recyclable()), ((0, 0), vec![5]));
         let (gap, unindexed_segments) = state.unindexed_segments().unwrap();
         assert_eq!((gap, unindexed_segments.len()), (Gap { from: 0, to: 5, end }, 5));
-        // What a checkpoint says counts, and not what is read.
+        // The checkpointed gap decides, not the scan's progress.
         state.checkpointed_order = 5;
         state.checkpointed_gap = gap.after(1);
         state.gap = gap.after(4);

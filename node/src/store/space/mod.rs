@@ -1,8 +1,6 @@
-//! The segments of a target: which there are, what lives in them, where the next record goes, and what is zeroed ahead.
+//! Space accounting for a target: its segments, their live data, the next write position, and the space zeroed ahead.
 //!
-//! Only bookkeeping: the files are written by `maintenance` (zeroes, headers) and by `appender` (records). Invariant: a record is
-//! placed only into space that was written and flushed before, so that its own `fdatasync` has no allocation to make durable and
-//! cannot run out of space.
+//! This is only bookkeeping: `maintenance` writes zeroes and headers, and `appender` writes records. Invariant: records are placed only in space that was already written and flushed, so their `fdatasync` has no allocation to persist and cannot run out of space.
 
 mod gap;
 mod spare;
@@ -19,34 +17,33 @@ use std::sync::atomic::AtomicU64;
 
 pub(super) struct Space<F> {
     state: Mutex<State<F>>,
-    /// Maintenance has something to do.
+    /// Signalled when maintenance has work.
     pub(super) work: Condvar,
-    /// Space is there, or there will be none.
+    /// Signalled when space is ready, or is known to have run out.
     pub(super) ready: Condvar,
-    /// Who makes space rests here.
+    /// The compactor sleeps on this.
     pub(super) idle: Condvar,
     pub(super) segment_bytes: u32,
     pub(super) capacity_bytes: u64,
-    /// Bytes a second that are moved to make space; 0 for as many as can be.
+    /// Compaction rate limit in bytes per second; 0 means unlimited.
     pub(super) moved_per_second: AtomicU64,
-    /// Bytes that were.
+    /// Total bytes moved by compaction.
     pub(super) moved_bytes: AtomicU64,
-    /// [`State::dead_bytes`] when who makes space last looked: to walk all segments takes too long for who only asks.
+    /// [`State::dead_bytes`] as last computed by the compactor. Walking all segments is too slow for status queries.
     pub(super) dead_bytes: AtomicU64,
 }
 
-/// What a record is for. Tombstones and what is moved to make space may use a reserve that shards may not, or a full target could never
-/// be emptied.
+/// The purpose of an allocation. Tombstones and compaction may use a reserve that shards may not; otherwise a full target could never be emptied.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Purpose {
     Shard,
     Tombstone,
     Move,
-    /// For the old copy of what was moved, or itself moved.
+    /// A tombstone for a moved record's old copy, or one that is itself being moved.
     MovedTombstone,
 }
 
-/// Where a record can go.
+/// The result of an allocation.
 pub(super) enum Allocation<F> {
     At {
         number: u32,
@@ -54,9 +51,9 @@ pub(super) enum Allocation<F> {
         offset: u32,
         file: Arc<F>,
     },
-    /// The segment is used up and the next one is ready: flush, turn the page, ask again.
+    /// The segment is full and the next one is ready: flush, roll over and retry.
     NextSegment,
-    /// Being zeroed: flush, wait, ask again.
+    /// The space is being zeroed: flush, wait and retry.
     NotYet,
     Full,
 }
@@ -74,12 +71,12 @@ impl<F> Space<F> {
             moved_bytes: AtomicU64::new(0),
             dead_bytes: AtomicU64::new(0),
         };
-        // Tombstones go on where they went, or the segment would never be done with and emptied.
+        // Let tombstones continue in the active segment, which would otherwise never be sealed and compacted.
         space.lock().free = space.reserved_segments(Purpose::Tombstone);
         space
     }
 
-    /// Segments that there may be.
+    /// Returns the maximum number of segments.
     pub(super) fn segments_max(&self) -> u64 {
         self.capacity_bytes / u64::from(self.segment_bytes)
     }
@@ -88,7 +85,7 @@ impl<F> Space<F> {
         self.state.lock()
     }
 
-    /// Takes the place for a record of so many bytes.
+    /// Allocates `bytes` for a record.
     pub(super) fn allocate(&self, bytes: u32, purpose: Purpose) -> Allocation<F> {
         let mut state = self.lock();
         match state.placement(bytes, purpose, self.reserved_segments(purpose)) {
@@ -113,7 +110,7 @@ impl<F> Space<F> {
         Allocation::At { number, generation, offset, file }
     }
 
-    /// Waits until [`Space::allocate`] has something new to say.
+    /// Waits until [`Space::allocate`] no longer returns `NotYet`.
     pub(super) fn wait(&self, bytes: u32, purpose: Purpose) {
         let mut state = self.lock();
         while !state.stopping {
@@ -127,7 +124,7 @@ impl<F> Space<F> {
         }
     }
 
-    /// Makes the next segment the one that is appended to.
+    /// Makes the next segment the active one.
     pub(super) fn roll_segment(&self) {
         let mut state = self.lock();
         if let Some(next) = state.next.take() {
@@ -137,12 +134,12 @@ impl<F> Space<F> {
         }
     }
 
-    /// An open segment file, if it is kept.
+    /// Returns a segment's open file, if it is cached.
     pub(super) fn file(&self, number: u32) -> Option<Arc<F>> {
         self.lock().files.get(&number).cloned()
     }
 
-    /// Shards and bytes that live on the target.
+    /// Returns the target's live shards and bytes.
     pub(super) fn totals(&self) -> (u64, u64) {
         self.lock().totals
     }

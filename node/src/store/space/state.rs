@@ -1,4 +1,4 @@
-//! The bookkeeping of a target's segments, behind a lock.
+//! Lock-protected bookkeeping of a target's segments.
 
 use super::Purpose;
 use crate::disk::BLOCK_BYTES;
@@ -8,113 +8,112 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
 use std::sync::Arc;
 use tenfour_types::record::{RECORD_BYTES_MAX, record_bytes};
 
-/// Bytes that are moved with one flush at most, unless a single record is longer.
+/// Maximum bytes moved per flush, unless a single record is longer.
 pub(super) const MOVE_BATCH_BYTES_MAX: u32 = 2 << 20;
-/// Space zeroed ahead of the last record, bytes: about as much as the target holds, within these.
+/// Bounds on the bytes zeroed ahead of the last record. Within them, the amount follows how much the target holds.
 const ZERO_AHEAD_BYTES_MIN: u32 = 4 << 20;
 const ZERO_AHEAD_BYTES_MAX: u32 = 32 << 20;
-// What is placed at once would wait for ever for more than the half that is zeroed first.
+// A batch larger than the half that is zeroed first would wait forever.
 const _: () = assert!(
     ZERO_AHEAD_BYTES_MIN / 2 >= MOVE_BATCH_BYTES_MAX && MOVE_BATCH_BYTES_MAX as usize >= RECORD_BYTES_MAX
 );
-/// Open segment files kept; the least recently opened goes first.
+/// Maximum number of cached segment files. The least recently opened is evicted first.
 const OPEN_FILES_MAX: usize = 64;
 
 pub(in crate::store) struct State<F> {
     pub(in crate::store) segments: BTreeMap<u32, Segment>,
-    /// The lives of the segments.
+    /// The current generations of all segments.
     pub(in crate::store) generations: HashSet<u64>,
-    /// Segments in which nothing lives.
+    /// Segments without live records.
     pub(super) dead: BTreeSet<u32>,
-    /// Records and bytes that live in all of them.
+    /// Live records and live bytes over all segments.
     pub(super) totals: (u64, u64),
     pub(in crate::store) active: Option<WriteHead<F>>,
     pub(in crate::store) next: Option<WriteHead<F>>,
-    /// There is no segment for shards.
+    /// No segment is available for shards.
     pub(in crate::store) full: bool,
-    /// Nor one to move records into, or for tombstones.
+    /// No segment is available for moved records or tombstones either.
     pub(in crate::store) completely_full: bool,
-    /// Segments that could begin a life when one did last, or more that were found since.
+    /// Number of free segments as of the last allocation, raised if more have been found since.
     pub(in crate::store) free: u64,
-    /// Segment files that the disk has room for, as it was looked at last.
+    /// Number of further segment files that fit on the disk, as of the last check.
     pub(in crate::store) files_left: u64,
-    /// What the index took on the disk when it had all rows: one that is rebuilt needs as much again. `None`: it has lacked some since the start.
+    /// Disk usage of the index when it was last complete; a rebuild needs as much again. `None` if it has been incomplete since startup.
     pub(in crate::store) full_index_bytes: Option<u64>,
-    /// There is no room for tombstones, or to move records into, but in the segment that is kept for that.
+    /// Tombstones or moved records can only be placed in the spare segment reserved for them.
     pub(in crate::store) needs_spare: bool,
     pub(in crate::store) stopping: bool,
-    /// Records are being appended. From the beginning on: what recovery found torn is erased first.
+    /// An append is in progress. Initially true, because torn records found by recovery are erased first.
     pub(in crate::store) is_appending: bool,
-    /// The index is rebuilt from what lies here: nothing is appended.
+    /// The index is being rebuilt from the segments, so nothing may be appended.
     pub(in crate::store) is_rebuilding: bool,
     pub(in crate::store) checkpoint: Option<FrozenRows>,
-    /// The checkpoint waits for room on the disk.
+    /// The checkpoint is waiting for free disk space.
     pub(in crate::store) is_checkpoint_blocked: bool,
-    /// The order of the last checkpoint's segment: everything in segments below it is in the index for good, but for the gap.
+    /// Order of the last checkpoint's segment. All records in earlier segments are durably indexed, except for the gap.
     pub(in crate::store) checkpointed_order: u64,
-    /// What the index lacks.
+    /// The part of the log that is missing from the index.
     pub(in crate::store) gap: Option<Gap>,
-    /// What the last checkpoint says that it lacks: what is read since would be lacking again after a crash.
+    /// The gap as of the last checkpoint. Anything backfilled since would be missing again after a crash.
     pub(in crate::store) checkpointed_gap: Option<Gap>,
     pub(in crate::store) next_sequence: u64,
-    /// The order of the next life, also while its segment is being made ready.
+    /// Order of the next generation, including while its segment is being prepared.
     pub(in crate::store) next_order: u64,
-    /// Segments of which the index does not have all that is known here.
+    /// Segments that have changed since the last checkpoint.
     pub(in crate::store) dirty: BTreeSet<u32>,
-    /// Checkpoints say what the segments' headers say.
+    /// Whether checkpoints include the segment headers.
     pub(in crate::store) checkpoints_headers: bool,
     pub(super) files: HashMap<u32, Arc<F>>,
     pub(super) opened: VecDeque<u32>,
 }
 
-/// A segment's life and what lives in it.
+/// A segment's current generation and its live data.
 #[derive(Clone, Debug)]
 pub(in crate::store) struct Segment {
     pub(in crate::store) header: SegmentHeader,
     pub(in crate::store) live: LiveStats,
-    /// Lives of segments that tombstones in this one refer to.
+    /// Segment generations that the tombstones in this segment refer to.
     pub(in crate::store) tombstoned_generations: HashSet<u64>,
 }
 
 impl Segment {
-    /// With nothing in it.
     pub(in crate::store) fn new(header: SegmentHeader) -> Self {
         let live = LiveStats { order: header.order, ..LiveStats::default() };
         Self { header, live, tombstoned_generations: HashSet::new() }
     }
 }
 
-/// The segment that is appended to, or the one that will be.
+/// The active segment, or the next one.
 pub(in crate::store) struct WriteHead<F> {
     pub(in crate::store) number: u32,
     pub(in crate::store) file: Arc<F>,
-    /// Where the next record begins.
+    /// Offset of the next record.
     pub(in crate::store) end: u32,
-    /// Up to where space was written and flushed.
+    /// Offset up to which the file has been zeroed and flushed.
     pub(in crate::store) zeroed: u32,
-    /// Up to where space can be had; below the segment's length when the disk ran out.
+    /// End of the usable space. Less than the segment length if the disk ran out of space.
     pub(in crate::store) limit: u32,
 }
 
 impl<F> WriteHead<F> {
-    /// Kept for tombstones while there is no next segment.
+    /// Bytes reserved for tombstones while there is no next segment.
     pub(super) fn reserve(&self) -> u32 {
         self.limit / 16 / BLOCK_BYTES as u32 * BLOCK_BYTES as u32
     }
 
-    /// Whether the next segment is to be made, once so many bytes are placed: before what stops at the reserve waits for it.
+    /// Whether the next segment should be prepared once `bytes` more are placed. Triggers before any writer has to stop at the reserve.
     pub(in crate::store) fn needs_next_segment(&self, bytes: u32) -> bool {
         let left = self.limit.saturating_sub(self.end.saturating_add(bytes));
         left < ZERO_AHEAD_BYTES_MAX.max(self.reserve() + MOVE_BATCH_BYTES_MAX)
     }
 }
 
-/// Where there is room for a record.
+/// Where a record can be placed.
 pub(super) enum Placement {
     Here,
     Next,
     Later,
-    /// In another segment, which may be the one that is kept.
+    /// In a new segment, which may be the reserved spare.
     Spare,
     Full,
 }
@@ -163,13 +162,13 @@ impl<F> State<F> {
             if head.end.saturating_add(bytes) <= head.zeroed { Placement::Here } else { Placement::Later }
         };
         let is_tombstone = matches!(purpose, Purpose::Tombstone | Purpose::MovedTombstone);
-        // The next segment is as good as free.
+        // The next segment is still unused, so it counts as free.
         let is_barred = self.free + u64::from(self.next.is_some()) < reserved;
         match (&self.active, &self.next) {
             (Some(_), _) if is_barred => Placement::Full,
             (Some(head), Some(_)) if fits(head, 0) => placement_in(head),
             (_, Some(_)) if purpose == Purpose::Shard && self.free < reserved => Placement::Full,
-            // Also for a tombstone that may not go there: only a segment that is done with can be emptied.
+            // Switch even for a tombstone that may not use the next segment, because only a sealed segment can be compacted.
             (_, Some(_)) => Placement::Next,
             (Some(head), None) if is_tombstone && fits(head, 0) => placement_in(head),
             (Some(head), None) if fits(head, head.reserve()) => placement_in(head),
@@ -179,8 +178,7 @@ impl<F> State<F> {
         }
     }
 
-    /// How much is to be zeroed ahead, bytes. A new target that zeroed as much as a busy one would keep its first writer waiting, and those of
-    /// other targets on the same disk.
+    /// Returns how many bytes to zero ahead. If a new target zeroed as much as a busy one, it would delay its first writer and those of other targets on the same disk.
     pub(in crate::store) fn zero_ahead_bytes(&self) -> u32 {
         let Some(head) = &self.active else { return ZERO_AHEAD_BYTES_MIN };
         let filled = self.segments.len().saturating_sub(1 + usize::from(self.next.is_some()));
@@ -189,7 +187,7 @@ impl<F> State<F> {
         held.clamp(ZERO_AHEAD_BYTES_MIN, ZERO_AHEAD_BYTES_MAX).next_power_of_two()
     }
 
-    /// Whether maintenance has something to do once so many bytes are placed.
+    /// Whether placing `bytes` more requires maintenance: zeroing, or preparing the next segment.
     pub(super) fn runs_low(&self, bytes: u32) -> bool {
         let (no_next, full) = (self.next.is_none(), self.full);
         self.active.as_ref().is_none_or(|head| {
@@ -200,7 +198,7 @@ impl<F> State<F> {
         })
     }
 
-    /// Whether a dead segment waits only for a checkpoint before it can live again.
+    /// Whether a dead segment needs only a checkpoint before it can be recycled.
     pub(in crate::store) fn awaits_checkpoint(&self) -> bool {
         let current = self.position().order;
         let waits = |segment: &Segment| {
@@ -211,7 +209,7 @@ impl<F> State<F> {
             && self.dead.iter().filter_map(|number| self.segments.get(number)).any(waits)
     }
 
-    /// Begins a life of a segment, and ends the one that it had before; whether it had one.
+    /// Starts a new generation of a segment, ending the previous one. Returns whether there was a previous one.
     pub(in crate::store) fn start_generation(&mut self, header: SegmentHeader) -> bool {
         let before = self.segments.insert(header.number, Segment::new(header));
         if let Some(before) = &before {
@@ -225,7 +223,7 @@ impl<F> State<F> {
         before.is_some()
     }
 
-    /// From now on checkpoints say what the segments' headers say.
+    /// Includes the segment headers in all future checkpoints.
     pub(in crate::store) fn enable_header_checkpoints(&mut self) {
         if !self.checkpoints_headers {
             self.checkpoints_headers = true;
@@ -233,12 +231,12 @@ impl<F> State<F> {
         }
     }
 
-    /// The life that was begun last.
+    /// Returns the header of the newest generation.
     pub(in crate::store) fn newest(&self) -> Option<SegmentHeader> {
         self.segments.values().map(|segment| segment.header).max_by_key(|header| header.order)
     }
 
-    /// Notes that tombstones in a segment refer to these lives.
+    /// Records that tombstones in segment `number` refer to these generations.
     pub(in crate::store) fn add_tombstone_refs(
         &mut self,
         number: u32,
@@ -250,7 +248,7 @@ impl<F> State<F> {
         }
     }
 
-    /// What this life of a segment buried is buried by others now.
+    /// Clears the tombstone references of this generation, whose tombstones have been rewritten elsewhere.
     pub(in crate::store) fn clear_tombstone_refs(&mut self, header: &SegmentHeader) {
         let segment = self.segments.get_mut(&header.number);
         if let Some(segment) = segment.filter(|segment| segment.header.generation == header.generation) {
@@ -259,7 +257,6 @@ impl<F> State<F> {
         }
     }
 
-    /// Keeps an open file.
     pub(in crate::store) fn cache_file(&mut self, number: u32, file: Arc<F>) {
         if self.files.insert(number, file).is_none() {
             self.opened.push_back(number);
@@ -271,7 +268,7 @@ impl<F> State<F> {
         }
     }
 
-    /// Counts a copy in, or out. One of an earlier life of its segment, which an old index may still list, is in no count.
+    /// Adds a copy to the live counts, or subtracts it. Ignores copies from an earlier generation of their segment, which an old index may still list.
     pub(in crate::store) fn account(&mut self, copy: &IndexRow, is_added: bool) {
         let record_bytes = record_bytes(copy.payload_bytes as usize) as u64;
         let segment = self.segments.get_mut(&copy.segment);
@@ -296,13 +293,12 @@ impl<F> State<F> {
         }
     }
 
-    /// There may be a free segment now.
+    /// Clears the full flags, because a segment may have become free.
     pub(in crate::store) fn clear_full(&mut self) {
         (self.full, self.completely_full) = (false, false);
     }
 
-    /// What the next checkpoint says of the segments: of those that have changed since the last one. Lives that have ended need not be
-    /// remembered.
+    /// Returns the summaries of the segments that changed since the last checkpoint. References to ended generations are omitted.
     pub(in crate::store) fn checkpoint_meta(&mut self) -> CheckpointMeta {
         let dirty = std::mem::take(&mut self.dirty);
         let summary = |segment: &Segment| SegmentSummary {
@@ -322,7 +318,7 @@ impl<F> State<F> {
         }
     }
 
-    /// Where the log ends now.
+    /// Returns the current end of the log.
     pub(in crate::store) fn position(&self) -> Position {
         let head = self.active.as_ref();
         let order =
@@ -334,14 +330,12 @@ impl<F> State<F> {
         }
     }
 
-    /// Whether a segment is appended to, or will be next.
+    /// Whether this is the active or the next segment.
     pub(in crate::store) fn is_head(&self, number: u32) -> bool {
         [&self.active, &self.next].into_iter().flatten().any(|head| head.number == number)
     }
 
-    /// The segments that may begin another life: nothing lives in them, their tombstones have outlived what they bury, and every
-    /// record of them is reflected in the checkpoint (or they were made ahead by an earlier run and never used). In one that the index lacks
-    /// nothing seems to live.
+    /// Returns the segments that can be recycled: they have no live records, their tombstones refer to no other existing generation, and the checkpoint covers all their records (or an earlier run prepared them and never used them). Unindexed segments are excluded, because they only appear to be dead.
     pub(in crate::store) fn recyclable(&self) -> Vec<u32> {
         let current = self.position().order;
         let is_free = |segment: &Segment| {

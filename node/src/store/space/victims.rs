@@ -1,7 +1,6 @@
-//! Which segments are worth emptying.
+//! Selects the segments to compact.
 //!
-//! Invariant: when what lives in them has been appended again, fewer segments are in use than before, also when each new one ends with
-//! room that is too small for the next record. So making space ends by itself, however large the records are beside a segment.
+//! Invariant: after the victims' live records have been appended again, fewer segments are in use than before, even if every new segment ends with a gap too small for the next record. Compaction therefore terminates, however large records are relative to a segment.
 
 use super::state::MOVE_BATCH_BYTES_MAX;
 use super::{Segment, Space, State};
@@ -12,36 +11,34 @@ use crate::store::segment::{FIRST_RECORD, SegmentHeader};
 use std::sync::atomic::Ordering;
 use tenfour_types::record::RECORD_BYTES_MAX;
 
-/// Segments that are emptied together at most.
+/// Maximum number of segments compacted together.
 const VICTIMS_MAX: usize = 16;
-/// Records of tombstones that are written with one flush.
+/// Maximum number of tombstone records per flush.
 const TOMBSTONE_RECORDS_MAX: usize = 16;
 
 impl<F> Space<F> {
-    /// Bytes that are moved with one flush, unless a single record is longer: little beside a segment, since they go into one.
+    /// Bytes moved per flush, unless a single record is longer. Small relative to a segment, since a batch must fit into one.
     pub(in crate::store) fn move_batch_bytes(&self) -> u32 {
         ((self.segment_bytes - FIRST_RECORD) / 32).min(MOVE_BATCH_BYTES_MAX)
     }
 
-    /// Copies that are buried with one flush: their tombstones are little beside the reserve for them.
+    /// Number of copies tombstoned per flush. Keeps a batch small relative to the tombstone reserve.
     pub(in crate::store) fn tombstone_batch_size(&self) -> usize {
         (self.move_batch_bytes() as usize / BLOCK_BYTES).clamp(1, TOMBSTONE_RECORDS_MAX) * TOMBSTONES_MAX
     }
 
-    /// Notes how much is dead, for who asks without the lock.
+    /// Publishes the dead byte count for readers that do not take the lock.
     pub(in crate::store) fn publish_dead_bytes(&self, state: &State<F>) {
         self.dead_bytes.store(state.dead_bytes(self), Ordering::Relaxed);
     }
 }
 
 impl<F> State<F> {
-    /// Whether the target is about to be full.
     pub(in crate::store) fn is_nearly_full(&self, space: &Space<F>) -> bool {
         self.free_segments(space) <= space.spare_segments() + space.segments_max() / 16
     }
 
-    /// Segments to be emptied, of those that `is_worth_it` says of by life and number of live records. Half of a segment has to be dead, and
-    /// a sixteenth when the target is about to be full.
+    /// Returns the segments to compact, among those that `is_eligible` accepts by generation and live record count. At least half of a segment must be dead, or a sixteenth if the target is nearly full.
     pub(in crate::store) fn victims(
         &self,
         space: &Space<F>,
@@ -68,13 +65,13 @@ impl<F> State<F> {
         candidates.iter().take(victim_count).map(|segment| segment.header).collect()
     }
 
-    /// Bytes of segments that are done with which neither live nor can be used again.
+    /// Returns the dead bytes in sealed segments that cannot be recycled yet.
     fn dead_bytes(&self, space: &Space<F>) -> u64 {
         let usable = u64::from(space.segment_bytes - FIRST_RECORD);
         self.sealed_segments().map(|segment| usable.saturating_sub(segment.live.bytes)).sum()
     }
 
-    /// The segments that are full, and cannot begin another life yet.
+    /// Returns the full segments that cannot be recycled yet.
     fn sealed_segments(&self) -> impl Iterator<Item = &Segment> {
         let (current, free) = (self.position().order, self.recyclable());
         self.segments.values().filter(move |Segment { header, .. }| {
@@ -85,7 +82,7 @@ impl<F> State<F> {
     }
 }
 
-/// What the longest record of a segment takes at most: the others take a block each.
+/// Upper bound on the size of a segment's longest record, given that every other takes at least one block.
 fn longest_record(live: LiveStats) -> u64 {
     let others = live.records.saturating_sub(1) * BLOCK_BYTES as u64;
     live.bytes.saturating_sub(others).min(RECORD_BYTES_MAX as u64)

@@ -1,5 +1,4 @@
-//! Garbage collection on the same cluster: the disks come to hold exactly what the stripe table names, beside repair, and nothing is
-//! deleted on the word of a metadata service that may not know.
+//! Garbage collection tests: the disks converge to exactly the shards in the stripe table, even while repair runs, and nothing is deleted based on a metadata state that may be incomplete.
 
 use super::*;
 use tenfour_metadata_client::api::cluster::{GcProgress, StateMark};
@@ -27,7 +26,7 @@ impl Cluster {
         found
     }
 
-    /// The copies that the stripe table names.
+    /// Returns the copies that the stripe table references.
     async fn referenced(&self) -> Copies {
         let map = self.metadata.refresh_map().await.unwrap();
         let copies_of = |row: StripeRow| {
@@ -40,7 +39,7 @@ impl Cluster {
         self.rows().await.into_iter().flat_map(copies_of).collect()
     }
 
-    /// Waits until metadata has let go of all stripes but so many.
+    /// Waits until at most `stripes` rows remain in the stripe table.
     async fn wait_for_release(&self, stripes: usize) {
         let started = Instant::now();
         while self.rows().await.len() > stripes {
@@ -49,7 +48,7 @@ impl Cluster {
         }
     }
 
-    /// Waits until the disks hold what is named, and nothing else.
+    /// Waits until the disks hold exactly the referenced copies.
     async fn wait_until_collected(&self) {
         let started = Instant::now();
         loop {
@@ -58,7 +57,7 @@ impl Cluster {
             if found == referenced {
                 return;
             }
-            // A shard whose slot is moving need not be at home yet: the balancer moves some slots after others.
+            // A shard may not be at home yet while its slot is moving, and the balancer moves slots in batches.
             let is_repaired =
                 before.groups.iter().flat_map(|row| &row.slots).all(|slot| slot.sources.is_empty());
             let lost: Vec<_> = referenced.difference(&found).collect();
@@ -84,7 +83,7 @@ impl Cluster {
         command.decided();
     }
 
-    /// Stores a shard that no commit names.
+    /// Stores a shard that no commit references.
     async fn store_orphan(&mut self, stripe: StripeId, target: u32) {
         let shard = payload(9, SHARD_BYTES_MIN);
         let (sums, index) = (block_sums(&shard), ShardIndex::new(3).unwrap());
@@ -99,7 +98,7 @@ fn progress_of(collectors: &[Collector]) -> Vec<GcProgress> {
     collectors.iter().map(Collector::progress).collect()
 }
 
-/// Every node has looked at everything so often.
+/// Waits until every node has completed `more` further rounds.
 async fn wait_for_rounds(collectors: &[Collector], more: u64) {
     let before = progress_of(collectors);
     let started = Instant::now();
@@ -117,7 +116,7 @@ fn garbage_is_collected_and_open_stripes_are_kept() {
             cluster.put(number, bytes).await;
         }
         let collectors = cluster.collectors();
-        // Under way: a commit may come. And beside a good shard: a second copy, as a hedged write leaves it.
+        // Two orphans: a shard of an open stripe, which may still be committed, and a surplus copy as left by a hedged write.
         let open = cluster.lease.stripe(tenfour_types::MetaGroupId(1));
         cluster.store_orphan(open.id(), 5).await;
         let committed = cluster.rows().await[0].id;
@@ -138,12 +137,12 @@ fn garbage_is_collected_and_open_stripes_are_kept() {
         cluster.lease.publish().await.unwrap();
         cluster.wait_until_collected().await;
         assert_eq!(cluster.rows().await.len(), 15);
-        // Copies are counted a moment after they are gone: in the same round.
+        // The counter is updated shortly after the deletion, within the same round.
         wait_for_rounds(&collectors, 1).await;
         let tombstoned: u64 = progress_of(&collectors).iter().map(|each| each.copies_buried).sum();
         assert_eq!(tombstoned, 10 * 14 + 2);
 
-        // A straggler's record comes when its lease is long dead.
+        // A late record arrives long after its lease has ended.
         let late = cluster.metadata.lease("gone").await.unwrap();
         let stripe = late.stripe(tenfour_types::MetaGroupId(2)).id();
         late.end().await.unwrap();
@@ -172,7 +171,7 @@ fn shards_moved_home_leave_no_copies_and_lose_nothing() {
         cluster.wait_for_release(15).await;
         cluster.wait_until_repaired().await;
         cluster.wait_until_collected().await;
-        // A slot that moves leaves its copies to be collected once it is whole elsewhere, and finds none when it comes back.
+        // A moved slot's old copies are collected once it is repaired elsewhere, so none are left when it moves back.
         for state in [NodeState::Out, NodeState::Up] {
             let move_slots = ClusterCommand::SetNodeState { node: NodeId(7), state };
             cluster.metadata.cluster(move_slots).await.unwrap().unwrap();
@@ -197,7 +196,7 @@ fn unknown_metadata_state_deletes_nothing() {
             ClusterResponse::StateMark(Some(mark)) => mark,
             other => panic!("{other:?}"),
         };
-        // As a service that lost everything, or was restored: another mark, and objects that it does not know.
+        // Simulate a metadata service that was wiped or restored: it has a different mark and does not know some objects.
         let set_mark = async |replaces: StateMark, mark| {
             let command = ClusterCommand::SetStateMark { replaces: Some(replaces.mark), state_mark: mark };
             cluster.metadata.cluster(command).await.unwrap().unwrap();
@@ -228,7 +227,7 @@ fn node_with_used_disks_rejects_reinitialised_metadata() {
         let collectors = cluster.collectors();
         wait_for_rounds(&collectors, 1).await;
         drop(collectors);
-        // One handle throughout, as in a node that runs: it keeps the map of the service that is lost.
+        // Keep one handle throughout, as a running node does: it still caches the lost service's map.
         let (node, metadata) = (&cluster.nodes[&5].node, &cluster.metadata);
         let unknown_target = async || node.unknown_to_metadata(metadata).await.unwrap();
         assert_eq!(unknown_target().await, None);

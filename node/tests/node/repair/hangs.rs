@@ -1,4 +1,4 @@
-//! A disk that hangs keeps its node from nothing but what belongs on that disk.
+//! A hung disk must not block work on the node's other disks.
 
 use super::*;
 use tenfour_metadata_client::api::cluster::RebalanceRate;
@@ -7,7 +7,7 @@ use tenfour_node::disk::{Faults, FaultyDisk};
 use tenfour_node::store::Verified;
 use tenfour_types::GroupId;
 
-/// Node 15, with two disks that hang when they are told to.
+/// Starts node 15 with two disks that can be made to hang.
 async fn start_on_two_disks(dir: &Path) -> (Node, [(TargetId, FaultyDisk); 2]) {
     let targets = [15, 16].map(TargetId);
     let dir_of = |id: TargetId| dir.join(format!("target-{}", id.0));
@@ -31,7 +31,7 @@ fn hung_disk_does_not_block_repair_of_other_disks() {
         for (number, bytes) in sizes() {
             cluster.put(number, bytes).await;
         }
-        // A node with two disks comes, and no slot moves there by itself.
+        // Add a node with two disks, with automatic rebalancing paused.
         let (node, disks) = start_on_two_disks(cluster.dir.path()).await;
         let targets = disks.each_ref().map(|(id, _)| *id);
         let advertised = |at: &Endpoint| Advertised::local(at.clone()).to_string();

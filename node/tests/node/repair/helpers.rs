@@ -1,4 +1,4 @@
-//! What a node has lost is computed by those that have the stripes' other shards; it only stores it.
+//! Lost shards are reconstructed by nodes that hold other shards of the stripe; the new home only stores them.
 
 use super::homes::lose_a_disk;
 use super::*;
@@ -20,7 +20,7 @@ fn lost_shards_are_reconstructed_by_helper_nodes() {
         cluster.wait_until_repaired().await;
         let done = repair.progress();
         let read: u64 = others.iter().map(|other| other.progress().bytes_read).sum();
-        // Nine of the ten come to who computes: the tenth is his own.
+        // A helper fetches nine shards, and holds the tenth itself.
         assert!(done.bytes_rebuilt > 0 && done.bytes_read < 4 * done.bytes_rebuilt, "{done:?}");
         assert!(read > 6 * done.bytes_rebuilt, "helpers read {read} bytes for {done:?}");
         let helpers = others.iter().filter(|other| other.progress().bytes_read > 0).count();

@@ -1,9 +1,9 @@
-//! Every shard comes to be where it belongs.
+//! Repair restores every shard to its home target.
 
 use super::*;
 use std::path::Path;
 
-/// Node 5 loses its disk and gets another one.
+/// Replaces the disk of node 5 with an empty one.
 pub(super) async fn lose_a_disk(cluster: &mut Cluster) {
     cluster.stop_node(5).await;
     crate::support::remove_dir(&cluster.target_dir(5));
@@ -28,7 +28,7 @@ fn lost_target_is_rebuilt_across_repair_restart() {
             "every stripe must report one missing shard"
         );
 
-        // What runs for a moment has done some of it, or none; the rest is done by the next one.
+        // The first repair task is stopped early; the second must finish the work.
         let first = cluster.nodes[&5].node.repair(cluster.metadata.clone());
         tokio::time::sleep(Duration::from_millis(60)).await;
         let before = first.progress().shards_rebuilt;
@@ -36,7 +36,7 @@ fn lost_target_is_rebuilt_across_repair_restart() {
         let repair = cluster.nodes[&5].node.repair(cluster.metadata.clone());
         cluster.wait_until_repaired().await;
         let after = repair.progress();
-        // One that was being stored when the first was dropped may be counted by neither.
+        // A shard being stored when the first task was dropped may be counted by neither.
         assert!(before + after.shards_rebuilt <= 20 && after.shards_left == 0, "{before} and {after:?}");
         assert!(after.bytes_read >= 9 * after.bytes_rebuilt, "a shard is computed from ten: {after:?}");
         drop(repair);
@@ -95,7 +95,7 @@ fn unrepairable_stripe_backs_off_without_blocking_others() {
         target.mark_missing(*key);
         let node = &cluster.nodes[&map.node_of(target.id()).unwrap().0].node;
         let repair = node.repair(cluster.metadata.clone());
-        // All that is left of it is read each time.
+        // Each attempt reads all surviving shards.
         let (left, mut tried) = ((DATA_SHARDS - 1) * rows[0].shard_bytes(), Vec::new());
         for times in 1..=3 {
             while repair.progress().bytes_read < (times * left) as u64 {
@@ -103,7 +103,7 @@ fn unrepairable_stripe_backs_off_without_blocking_others() {
             }
             tried.push(Instant::now());
         }
-        // By a new map it is tried at once.
+        // A new map triggers an immediate retry.
         let is_same_epoch = cluster.metadata.refresh_map().await.unwrap().epoch == map.epoch;
         assert!(tried[2] - tried[1] > Duration::from_secs(8) || !is_same_epoch, "{tried:?}");
 
@@ -145,7 +145,7 @@ fn poisoned_disks_are_read_as_last_resort() {
     });
 }
 
-/// A target holds two shards of a stripe, and loses both: they are rebuilt by one reading.
+/// Deletes two shards of a stripe from one target, and checks that both are rebuilt from a single read of the sources.
 async fn lose_two_shards_of_a_stripe(cluster: &Cluster) {
     let map = cluster.metadata.refresh_map().await.unwrap();
     let two_of = |row: StripeRow| {
@@ -163,7 +163,7 @@ async fn lose_two_shards_of_a_stripe(cluster: &Cluster) {
     keys.iter().for_each(|key| target.mark_missing(*key));
     let repair = node.repair(cluster.metadata.clone());
     let started = Instant::now();
-    // No longer called damaged from the moment at which it is being stored.
+    // A shard leaves the damaged list as soon as its store starts, so wait until it verifies.
     for key in keys {
         while target.verify_async(key).await != Ok(()) {
             assert!(started.elapsed() < REPAIR_TIMEOUT);
@@ -185,7 +185,7 @@ fn overridden_shards_return_home_and_absent_node_is_replaced() {
                 .map(|running| running.node.repair(cluster.metadata.clone()))
                 .collect::<Vec<_>>()
         };
-        // Two nodes are away while objects are written: their shards go beside others'.
+        // Two nodes are down during the writes, so their shards go to targets that already hold one.
         cluster.set_heartbeats([3, 9], false).await;
         for (number, bytes) in sizes() {
             cluster.put(number, bytes).await;
@@ -200,7 +200,7 @@ fn overridden_shards_return_home_and_absent_node_is_replaced() {
         assert_eq!(read, rebuilt, "the shards should be copied, not reconstructed");
         drop(running);
 
-        // One is taken out for good: all others share its work, and its shards are nowhere to be copied from.
+        // Take one node out permanently: its shards must be reconstructed, and the other nodes share the work.
         cluster.stop_node(7).await;
         let out = ClusterCommand::SetNodeState { node: NodeId(7), state: NodeState::Out };
         cluster.metadata.cluster(out).await.unwrap().unwrap();
@@ -217,7 +217,7 @@ fn overridden_shards_return_home_and_absent_node_is_replaced() {
 fn shard_is_rebuilt_despite_wrong_stored_parity() {
     run(async |provider| {
         let mut cluster = Cluster::start(provider).await;
-        // Which ten are taken first differs from stripe to stripe: of most, the wrong one is among them.
+        // The first ten sources differ per stripe, and for most stripes include the wrong parity shard.
         for number in 0..5 {
             cluster.put_modified(number, 4032, |shards| shards[DATA_SHARDS][7] ^= 1).await;
         }
@@ -247,7 +247,7 @@ fn shard_is_rebuilt_despite_wrong_stored_parity() {
     });
 }
 
-/// The parity that was stored wrong is itself lost: it cannot be made again, and does not keep others from it.
+/// The wrong parity shard is itself lost. It cannot be rebuilt, but must not block the repair of other shards.
 #[test]
 fn shard_is_rebuilt_alongside_unrepairable_one() {
     run(async |provider| {
@@ -256,7 +256,7 @@ fn shard_is_rebuilt_alongside_unrepairable_one() {
         let [last_data, parity] = [9, 10].map(|index| ShardIndex::new(index).unwrap());
         let first = map.row(tenfour_types::GroupId(0)).unwrap();
         let down_node = map.node_of(first.slot(last_data).target).unwrap().0;
-        // While its node is away, the data shard goes beside the parity shard.
+        // While its node is down, the data shard goes to the parity shard's target.
         cluster.set_heartbeats([down_node, down_node], false).await;
         cluster.put_modified(0, 4032, |shards| shards[parity.get()][7] ^= 1).await;
         let row = cluster.rows().await.remove(0);
@@ -283,7 +283,7 @@ fn shard_is_rebuilt_alongside_unrepairable_one() {
     });
 }
 
-/// Flips a bit of each copy of these bytes in a target's segments, and says how many there were.
+/// Flips a bit in each occurrence of `bytes` in a target's segments, and returns the number of occurrences.
 fn corrupt(dir: &Path, bytes: &[u8]) -> usize {
     let mut found = 0;
     for entry in std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()) {
@@ -312,7 +312,7 @@ fn damaged_copy_is_rebuilt_in_place() {
         let index = ShardIndex::new(4).unwrap();
         let home = map.home(&row, index).unwrap();
         let node = map.node_of(home).unwrap().0;
-        // The object's number is not in the row: its bytes are one of those that were written.
+        // The row does not identify the object, so try the payloads of all objects.
         let rotten: usize = (0..20)
             .map(|number| {
                 corrupt(&cluster.target_dir(node), &payload(number * 100 + 4, row.shard_bytes())[..64])
@@ -340,7 +340,7 @@ fn damaged_copy_is_rebuilt_in_place() {
     });
 }
 
-/// What is computed from ten shards is checked, not the ten: when it is wrong, they are, and the rotten one is rebuilt as well.
+/// Repair verifies the reconstructed shard, not its ten sources. On a mismatch it verifies the sources, and rebuilds the corrupt one too.
 #[test]
 fn shard_is_rebuilt_despite_undetected_rot_in_a_source() {
     const STRIPES: u64 = 8;
@@ -374,7 +374,7 @@ fn shard_is_rebuilt_despite_undetected_rot_in_a_source() {
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         }
-        // Ten of the thirteen are read, other ones of each stripe: most of the rotten copies are among them.
+        // Each stripe reads a different ten of its thirteen sources, so most corrupt copies are read.
         while repairs.iter().map(|repair| repair.progress().shards_rebuilt).sum::<u64>() <= STRIPES {
             assert!(started.elapsed() < REPAIR_TIMEOUT, "no corrupt copy was found");
             tokio::time::sleep(Duration::from_millis(10)).await;

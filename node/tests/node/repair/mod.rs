@@ -1,4 +1,4 @@
-//! Repair, scrub and garbage collection over the real fabric, on real disks, with a real metadata service: fourteen nodes in one process.
+//! Tests of repair, scrub and garbage collection with 14 nodes in one process, using the real fabric, disks and metadata service.
 
 mod garbage;
 mod hangs;
@@ -38,7 +38,7 @@ use tenfour_types::{
 
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Long beside what a busy machine makes of a heartbeat.
+/// Well above the heartbeat delays on a busy machine.
 const DOWN_AFTER: Duration = Duration::from_secs(4);
 
 const ROOT: &str = "root";
@@ -49,7 +49,7 @@ fn key() -> ClusterKey {
     ClusterKey::from_bytes([3; 32])
 }
 
-/// A metadata service that knows nothing yet.
+/// Starts an empty metadata service.
 async fn start_metadata(dir: &Path, listen: SocketAddr) -> (MetadataServer, Metadata) {
     let config = MetadataServerConfig {
         node_down_after: DOWN_AFTER,
@@ -73,7 +73,7 @@ async fn start_metadata(dir: &Path, listen: SocketAddr) -> (MetadataServer, Meta
     }
 }
 
-/// A node, and the connection that writes to it.
+/// A node, and a connection for writing shards to it.
 struct RunningNode {
     node: Node,
     connection: Connection,
@@ -89,12 +89,12 @@ struct Cluster {
     bucket: Bucket,
     domain: Domain,
     nodes: BTreeMap<u32, RunningNode>,
-    /// Nodes whose signs of life are sent.
+    /// Nodes for which heartbeats are sent.
     live_nodes: Arc<Mutex<BTreeSet<u32>>>,
-    /// Nodes that say that their disks are full.
+    /// Nodes that report their disks as full.
     full: Arc<Mutex<BTreeSet<u32>>>,
     heartbeat_task: tokio::task::JoinHandle<()>,
-    /// Of nodes that start from now on.
+    /// Scrub settings for nodes started from now on.
     scrub: ScrubConfig,
 }
 
@@ -180,7 +180,7 @@ impl Cluster {
         self.nodes.remove(&number).unwrap().node.shutdown().await;
     }
 
-    /// The nodes fall silent, or beat again, and the map says so.
+    /// Stops or resumes the nodes' heartbeats, and waits until the map reflects it.
     async fn set_heartbeats(&self, nodes: [u32; 2], is_alive: bool) {
         for node in nodes {
             let mut live_nodes = self.live_nodes.lock().unwrap();
@@ -198,12 +198,12 @@ impl Cluster {
         }
     }
 
-    /// Writes an object of one stripe; its shards go home, but for those of absent nodes, which go beside another one's.
+    /// Writes a single-stripe object. A shard whose home is unusable goes to the next shard's target.
     async fn put(&mut self, number: u64, shard_bytes: usize) {
         self.put_modified(number, shard_bytes, |_| {}).await;
     }
 
-    /// The same with shards that were changed before they were summed.
+    /// Like `put`, but applies `change` to the shards before their checksums are computed.
     async fn put_modified(&mut self, number: u64, shard_bytes: usize, change: impl FnOnce(&mut [Vec<u8>])) {
         let map = self.metadata.refresh_map().await.unwrap();
         let name = ObjectKey::new(&format!("object-{number}")).unwrap();
@@ -307,14 +307,13 @@ impl Cluster {
         rows
     }
 
-    /// Waits until the map says that every slot is whole and no stripe has an override, and looks for every shard on its home's disk: by
-    /// one map, since the balancer may move more slots at any time.
+    /// Waits until every slot is repaired and no stripe has an override, then verifies every shard at its home. Uses a single map for the check, since the balancer may move more slots at any time.
     async fn wait_until_repaired(&self) {
         let started = Instant::now();
         loop {
             let map = self.metadata.refresh_map().await.unwrap();
             let rows = self.rows().await;
-            // A shard that is still where its slot was before stands as well as one at home.
+            // Check the slots too: redundancy also counts shards that are still at a slot's previous target.
             let is_repaired =
                 map.groups.iter().flat_map(|row| &row.slots).all(|slot| slot.sources.is_empty());
             if is_repaired && rows.iter().all(|row| map.redundancy(row).is_full()) {
@@ -334,7 +333,7 @@ impl Cluster {
         }
     }
 
-    /// A shard that is not on its home's disk, or not whole.
+    /// Returns a shard that is missing or damaged at its home, if any.
     async fn missing(
         &self,
         map: &ClusterMap,
@@ -363,7 +362,7 @@ impl Cluster {
     }
 }
 
-/// Signs of life, as the processes of nodes send them.
+/// Sends heartbeats on behalf of the nodes.
 async fn send_heartbeats(
     metadata: Metadata,
     live_nodes: Arc<Mutex<BTreeSet<u32>>>,
@@ -383,7 +382,7 @@ async fn send_heartbeats(
             };
             let (epoch, targets) = (metadata.map().epoch, vec![target]);
             let heartbeat = Heartbeat { node: NodeId(node), epoch, targets, ..Heartbeat::default() };
-            // One that is lost is followed by the next.
+            // A lost heartbeat is harmless: another follows.
             let _ = metadata.heartbeat(heartbeat).await;
         }
         tokio::time::sleep(Duration::from_millis(200)).await;
@@ -411,7 +410,7 @@ fn run_on<F: Future<Output = ()>>(provider: Provider, test: impl Fn(Provider) ->
     });
 }
 
-/// Objects by number, with the length of their shards.
+/// Returns the numbers and shard sizes of the test objects.
 fn sizes() -> impl Iterator<Item = (u64, usize)> {
     (0..20).map(|number| (number, [SHARD_BYTES_MIN, 4032, 40_000, 100_032][(number % 4) as usize]))
 }

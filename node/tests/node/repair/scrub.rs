@@ -1,4 +1,4 @@
-//! Scrub beside repair: everything that a disk can do to its shards is found in one cycle and rebuilt, and nothing else is touched.
+//! Scrub with repair: one cycle finds every kind of damage, the damaged shards are rebuilt, and no others are rewritten.
 
 use super::*;
 use crate::damaged::{files, flip, flush};
@@ -7,7 +7,6 @@ use std::path::PathBuf;
 use tenfour_node::store::FIRST_RECORD;
 use tenfour_types::record::Stamp;
 
-/// A record of a segment file.
 struct Record {
     file: PathBuf,
     at: u64,
@@ -25,7 +24,7 @@ impl Record {
     }
 }
 
-/// The shards that a target's segment files hold, in their order.
+/// Returns the shard records in a target's segment files, sorted by offset.
 fn records(dir: &Path) -> Vec<Record> {
     let names = std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
     let is_segment = |path: &PathBuf| path.file_name().unwrap().to_string_lossy().starts_with("segment-");
@@ -43,7 +42,7 @@ fn records(dir: &Path) -> Vec<Record> {
     found
 }
 
-/// Damages shards on four nodes, each in ways of its own, so that no stripe loses more than four; says how many on each.
+/// Damages shards on four nodes, differently on each, so that no stripe loses more than four. Returns the number damaged per node.
 async fn damage(cluster: &Cluster) -> BTreeMap<u32, u64> {
     let records_of = |node: u32| records(&cluster.target_dir(node));
     let mut bad = BTreeMap::new();
@@ -56,7 +55,7 @@ async fn damage(cluster: &Cluster) -> BTreeMap<u32, u64> {
     }
     bad.insert(1, rotten.len() as u64);
 
-    // A write that went to another place, and sectors that still hold what was there before.
+    // A misdirected write, and a lost write that leaves the old sector contents.
     let all = records_of(2);
     let misdirected = std::fs::read(&all[0].file).unwrap()[all[0].at as usize..][..4096].to_vec();
     all[1].write(0, &misdirected);
@@ -64,7 +63,7 @@ async fn damage(cluster: &Cluster) -> BTreeMap<u32, u64> {
     long.write(long.bytes - 8192, &[0; 4096]);
     bad.insert(2, 2);
 
-    // A torn write, and a shard that is gone although its row names it.
+    // A torn write, and a missing shard that its stripe row still references.
     let all = records_of(3);
     let torn = all.iter().find(|record| record.bytes > 8192).unwrap();
     torn.write(torn.bytes / 8192 * 4096, &vec![0; torn.bytes - torn.bytes / 8192 * 4096]);
@@ -97,7 +96,7 @@ fn one_cycle_finds_all_damage_and_rewrites_no_intact_shard() {
         let expected = |node: &u32| bad.get(node).copied().unwrap_or(0);
         while !running.iter().all(|(node, (repair, scrub))| {
             let scrubbed = scrub.progress();
-            // A shard is whole a moment before it is counted.
+            // The counter is updated shortly after the shard is stored.
             scrubbed.fulfilled == 1
                 && scrubbed.left == 0
                 && repair.progress().shards_rebuilt >= expected(node)

@@ -1,4 +1,4 @@
-//! Shards that cannot go home do not stay where one lost node takes several of a stripe along.
+//! Shards that cannot return home are spread out, so that one node failure does not take several shards of a stripe.
 
 use super::*;
 use tenfour_metadata_client::api::cluster::RebalanceRate;
@@ -10,7 +10,7 @@ impl Cluster {
         self.metadata.cluster(command).await.unwrap().unwrap();
     }
 
-    /// Waits until metadata has heard from so many nodes that their disks are full.
+    /// Waits until this many nodes have reported full disks to the metadata service.
     async fn wait_for_full_reports(&self, nodes: usize) {
         let started = Instant::now();
         loop {
@@ -30,7 +30,7 @@ impl Cluster {
 fn shards_with_full_homes_spread_to_unused_nodes() {
     run(async |provider| {
         let mut cluster = Cluster::start(provider).await;
-        // They are written beside others'.
+        // The shards of the down nodes go to targets that already hold one.
         cluster.set_heartbeats([3, 9], false).await;
         for (number, bytes) in sizes() {
             cluster.put(number, bytes).await;
@@ -43,7 +43,7 @@ fn shards_with_full_homes_spread_to_unused_nodes() {
         };
         assert!(survive(&map, &cluster.rows().await).iter().all(|nodes| *nodes < Some(4)));
 
-        // Two nodes come, and no slot moves to them.
+        // Add two nodes, with automatic rebalancing paused.
         cluster
             .change(ClusterCommand::SetRebalanceRate {
                 rate: RebalanceRate { slots: Some(0), bytes_per_second: None },
@@ -77,7 +77,7 @@ fn shards_with_full_homes_spread_to_unused_nodes() {
     });
 }
 
-/// A node that was away has a shard beside another one's, and a slot moves to that node before it is home.
+/// A shard of a down node is placed next to another shard, and a slot then moves to the same node before that shard has returned home.
 #[test]
 fn a_slot_keeps_its_sources_until_misplaced_shards_have_left_its_new_node() {
     run(async |provider| {

@@ -1,4 +1,4 @@
-//! Backups of the metadata, given by nodes that have none: a node that waits for metadata serves nobody else.
+//! Nodes serve metadata backups while there is no metadata service, and reject all other peers in that mode.
 
 use super::*;
 use std::io::Read;
@@ -10,7 +10,7 @@ use tenfour_types::limits::{DATA_SHARDS, PARITY_SHARDS};
 use tenfour_types::record::{header_bytes, shard_digest};
 use tenfour_types::{LeaseId, MetaGroupId, ShardIndex, StripeId};
 
-/// Stores all 14 shards of a stripe on the one target.
+/// Stores all 14 shards of a stripe on the single target.
 async fn store_stripe(client: &mut Client, stripe: StripeId, mut bytes: Vec<u8>) {
     let shard_bytes = tenfour_types::shard_bytes(bytes.len());
     bytes.resize(shard_bytes * DATA_SHARDS, 0);

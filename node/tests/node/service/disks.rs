@@ -1,4 +1,4 @@
-//! A node whose disks fail, or are not those that it should have.
+//! Tests of a node with failing, missing or wrong disks.
 
 use super::*;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -27,7 +27,7 @@ fn poisoned_target_returns_error_and_is_reported() {
         assert_eq!(client.store(1, 4096).await, Ok(()));
         let mut poisoned = node.poisoned();
         assert!(poisoned.borrow_and_update().is_empty());
-        // The zeroes ahead are done: what fails is the record's own flush.
+        // Wait for zeroing to finish, so that the flush that fails is the record's.
         crate::support::wait_until_idle(&disk);
         disk.set_faults(Faults { fail_flush_after: Some(0), ..Faults::default() });
         assert_eq!(client.store(2, 4096).await, Err(ShardError::TargetOut));
@@ -149,7 +149,7 @@ fn failed_target_does_not_block_others() {
             std::fs::create_dir_all(&dir).unwrap();
             TargetConfig { id: TargetId(id), dir, create, ..good.clone() }
         };
-        // Two new ones, of which one is then wiped; and one whose folder turns out to hold the other, which is not in its own.
+        // Create two more targets. Then wipe one, and configure the other's directory for the wrong target.
         config.targets = vec![good.clone(), other(20, "wiped", true), other(21, "taken", true)];
         Node::start(config.clone()).await.unwrap().shutdown().await;
         std::fs::remove_dir_all(dir.path().join("wiped")).unwrap();
@@ -304,7 +304,7 @@ fn late_mounted_disk_is_not_lost() {
         std::fs::create_dir(&mounted).unwrap();
         let node = Node::start(config.clone()).await.unwrap();
         assert_eq!(node.unopened_targets().len(), 1);
-        // What is mounted hides the folder that was there.
+        // A mount hides the existing directory.
         std::fs::remove_dir_all(&mounted).unwrap();
         std::fs::rename(&elsewhere, &mounted).unwrap();
         node.open_targets().wait_for(|targets| targets.contains_key(&TargetId(20))).await.unwrap();
@@ -325,7 +325,7 @@ fn locked_disk_is_served_once_released() {
         std::fs::create_dir(&held).unwrap();
         config.targets.push(TargetConfig { id: LOCKED, dir: held.clone(), ..config.targets[0].clone() });
         Node::start(config.clone()).await.unwrap().shutdown().await;
-        // As by a process that was killed while another disk does not answer.
+        // Hold the lock, like a killed process that is stuck on another disk.
         let superblock = std::fs::File::open(held.join(SUPERBLOCK)).unwrap();
         superblock.lock().unwrap();
         let node = Node::start(config).await.unwrap();
@@ -336,7 +336,7 @@ fn locked_disk_is_served_once_released() {
             }
         };
         assert!(reason.contains("another process"), "{reason}");
-        // By now it is tried again.
+        // Long enough for the node to retry.
         tokio::time::sleep(Duration::from_secs(12)).await;
         assert_eq!(node.unopened_targets().len(), 1, "the disk must be reported for alerting");
         drop(superblock);

@@ -1,4 +1,4 @@
-//! The shard service over the real fabric: a real domain and connection on both providers, real disks below.
+//! Tests of the shard service over the real fabric (both `shm` and `tcp`) and real disks.
 
 mod backups;
 mod disks;
@@ -122,7 +122,7 @@ impl Client {
         self.connection.send(Bytes::from(message.to_bytes())).await.unwrap();
     }
 
-    /// Writes what `fill` makes to a slot, without waiting for the answer.
+    /// Writes the bytes produced by `fill` to a slot, without waiting for the response.
     async fn write(&self, slot: u16, fill: impl FnOnce(&mut Buffer) -> usize) {
         let mut buffer = self.domain.pool().lease(RECORD_BYTES_MAX).await.unwrap();
         let length = fill(&mut buffer);
@@ -131,7 +131,7 @@ impl Client {
         drop(self.connection.post_write(source, to, Some(u32::from(slot))).await.unwrap());
     }
 
-    /// The next `Stored`: its slot and result; the slot is granted again.
+    /// Returns the slot and result of the next `Stored` message, and records the slot's new grant.
     async fn next_stored(&mut self) -> Option<(u16, Result<(), ShardError>)> {
         match self.next().await? {
             FromNode::Stored { slot, result, next } => {
@@ -174,7 +174,7 @@ impl Client {
         }
     }
 
-    /// What comes of asking for a whole shard by the map of an epoch.
+    /// Fetches a whole shard at the given map epoch, and returns only the outcome.
     async fn fetch_at_epoch(&mut self, epoch: u64, shard: ShardRef, bytes: usize) -> Result<(), ShardError> {
         let request = self.next_request_id();
         let buffer = self.domain.pool().lease(bytes).await.unwrap();
@@ -187,7 +187,7 @@ impl Client {
         }
     }
 
-    /// The blocks and the table of a whole shard, which the node did not verify.
+    /// Fetches a whole shard and its block table, without verification by the node.
     async fn fetch_unverified(
         &mut self,
         shard: ShardRef,

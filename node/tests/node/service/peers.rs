@@ -1,4 +1,4 @@
-//! Who is served: peers of the cluster that keep the protocol, by a view of it that is not too old.
+//! The node serves only peers that belong to the cluster, follow the protocol and have a recent enough map.
 
 use super::*;
 use std::sync::Arc;
@@ -7,7 +7,7 @@ use tenfour_placement::{ClusterMap, Node as Server, NodeState, PlacementGroup, S
 use tenfour_types::limits::SHARD_BYTES_MIN;
 use tenfour_types::{ClusterId, NodeId};
 
-/// A map of an epoch in which `TARGET` is this node's, and the first slot of the only group is another's.
+/// Returns a map in which this node has `TARGET`, which holds all slots of the only group except the first, held by `first`.
 fn map_at_epoch(epoch: u64, first: TargetId, node: NodeState) -> Arc<ClusterMap> {
     let slot = |index| Slot { target: if index == 0 { first } else { TARGET }, sources: Vec::new() };
     let server = Server { endpoints: Vec::new(), rack: "r".to_owned(), state: node };
@@ -27,7 +27,7 @@ fn stale_epoch_is_rejected_after_move_and_out_node_serves_nothing() {
         let mut client = cluster.client(provider).await;
         let node = cluster.node();
         let bytes = SHARD_BYTES_MIN;
-        // The helper's records are of epoch 1, the first map's.
+        // The test records carry epoch 1.
         node.set_map(&map_at_epoch(1, TARGET, NodeState::Up));
         assert_eq!(client.store(1, bytes).await, Ok(()));
         node.set_map(&map_at_epoch(2, TARGET, NodeState::Up));
@@ -102,13 +102,13 @@ fn peers_of_another_cluster_or_for_another_node_are_rejected() {
 fn dying_clients_leak_nothing() {
     run(async |provider| {
         let cluster = Cluster::start(provider).await;
-        // Each takes 16 slots of the 30 MiB there are for slots: the second would get fewer if the first one's were not returned.
+        // Each client takes 16 slots out of 30 MiB of staging memory, so the next would get fewer if any leaked.
         for round in 0..12_u64 {
             let client = loop {
                 let hello = Hello { cluster: CLUSTER, node: NODE, will_store: true };
                 match Client::connect(cluster.node(), provider, &hello).await {
                     Ok(client) if client.slots.len() == 16 => break client,
-                    // The one before is still being cleaned up.
+                    // The previous client is still being cleaned up.
                     _ => tokio::time::sleep(Duration::from_millis(20)).await,
                 }
             };

@@ -1,4 +1,4 @@
-//! Shards go there and back, many at once, and what is wrong is told.
+//! Tests of storing and fetching shards, including concurrent requests and error responses.
 
 use super::*;
 use std::fs::File;
@@ -10,7 +10,7 @@ use tenfour_types::limits::{CRC_BLOCK_BYTES, SHARD_BYTES_MIN, TOTAL_SHARDS};
 use tenfour_types::record::{TABLE_OFFSET, header_bytes, record_bytes};
 use tenfour_types::{Digest, GroupId, LeaseId, MetaGroupId, ShardIndex, StripeId, StripeRow};
 
-/// One that is nowhere.
+/// A stripe whose shards are not stored anywhere.
 fn lost_stripe() -> StripeRow {
     StripeRow {
         id: StripeId { meta_group: MetaGroupId(1), lease: LeaseId(1), counter: 1 },
@@ -83,7 +83,7 @@ fn concurrent_fetches_all_complete() {
         for number in 0..4 {
             assert_eq!(client.store(number, SHARD_BYTES_MAX).await, Ok(()));
         }
-        // More than the node has memory for at once.
+        // More fetches than the node can buffer at once.
         let bytes = SHARD_BYTES_MAX;
         let mut grants = Vec::new();
         for request in 0..40_u32 {
@@ -138,7 +138,7 @@ fn invalid_request_returns_error_and_slot_stays_usable() {
         }
         assert_eq!(client.fetch(shard(1, 4096), 0, 4096).await.unwrap_err(), ShardError::NotFound);
         assert_eq!(client.store(1, 4096).await, Ok(()));
-        // What the last record left in the slot is not taken for a new one.
+        // The previous record's bytes in the slot must not be accepted as a new record.
         client
             .connection
             .write(
@@ -160,7 +160,7 @@ fn invalid_request_returns_error_and_slot_stays_usable() {
         assert_eq!(client.next().await, Some(FromNode::Verified { request, results }));
         client.send(&ToNode::Verify { request, shards: Vec::new() }).await;
         assert_eq!(client.next().await, Some(FromNode::Verified { request, results: Vec::new() }));
-        // Nobody here repairs, and so nobody computes for others.
+        // Repair is not running on this node, so it does not reconstruct for others.
         let (row, index) = (Box::new(lost_stripe()), ShardIndex::new(2).unwrap());
         let buffer = client.domain.pool().lease(4096).await.unwrap();
         let grant = client.connection.grant_write(buffer, 0..SHARD_BYTES_MIN, GRANT_TTL).unwrap();
@@ -209,12 +209,12 @@ fn unverified_fetch_skips_checks_until_copy_is_marked_damaged() {
         assert_eq!(client.next().await, Some(FromNode::Verified { request, results }));
         assert_eq!(target.damaged(), [ShardKey::from(&shard(1, bytes))]);
         assert_eq!(client.fetch_unverified(shard(1, bytes), bytes).await.unwrap_err(), ShardError::Damaged);
-        // As repair does.
+        // Store the shard again, as repair would.
         assert_eq!(client.store(1, bytes).await, Ok(()));
         assert!(client.fetch_unverified(shard(1, bytes), bytes).await.unwrap().0 == good.0);
         assert_eq!(target.damaged(), []);
 
-        // What says where the blocks are, and whose, is the node's to check.
+        // The node still verifies the header and block table.
         flip(record_bytes(bytes) + TABLE_OFFSET + 3);
         assert_eq!(client.fetch_unverified(shard(2, bytes), bytes).await.unwrap_err(), ShardError::Damaged);
         assert_eq!(target.damaged(), [ShardKey::from(&shard(2, bytes))]);

@@ -1,4 +1,4 @@
-//! A target that is served while its index is rebuilt: it stores, it gives what it knows of, and never says that it has not what it has not found yet.
+//! A target keeps serving while its index is rebuilt: it accepts stores, returns the shards found so far, and never reports an unindexed shard as missing.
 
 use super::{SEGMENT, SMALL};
 use crate::damaged::{after_rebuild, retry_while_busy};
@@ -12,7 +12,7 @@ use tenfour_node::store::{TargetSettings, file_name};
 use tenfour_types::Level;
 use tenfour_types::shard_service::ShardError;
 
-/// Reading a segment takes several times as long.
+/// Slows down reads, so that the rebuild is still running during the test.
 fn slow() -> Faults {
     Faults { read_delay: Duration::from_millis(60), ..Faults::default() }
 }
@@ -26,7 +26,7 @@ fn remove(target: &TestTarget, numbers: impl Iterator<Item = u64>) -> Result<(),
     delete(target, numbers.map(|number| key(number, SMALL)).collect())
 }
 
-/// What is there, and what is not, once the target knows.
+/// Waits for the rebuild, then checks which shards are present and which are absent.
 fn check(target: &TestTarget, is_present: impl Fn(u64) -> bool, numbers: std::ops::Range<u64>) {
     let held = numbers.clone().filter(|number| is_present(*number));
     let mut expected: Vec<_> = held.map(|number| key(number, SMALL)).collect();
@@ -53,7 +53,7 @@ fn rebuilding_target_accepts_stores_and_never_reports_not_found() {
     let target = open_early(fixture.disk.clone(), config, 0).unwrap();
     assert!(target.rebuild_progress().is_some() && !target.status().healthy);
     let overloaded = Err(ShardError::Overloaded);
-    // The last that was written is the last that is found.
+    // The most recently written shards are indexed last.
     assert_eq!((fetch(&target, 998, SMALL), verify(&target, 998, SMALL)), (overloaded, overloaded));
     assert_eq!((fetch(&target, 999, SMALL), fetch(&target, 5000, SMALL)), (overloaded, overloaded));
     assert_eq!((store(&target, 1000, SMALL), fetch(&target, 1000, SMALL)), (Ok(()), Ok(())));
@@ -74,7 +74,7 @@ fn rebuilding_target_accepts_stores_and_never_reports_not_found() {
     check(&target, |number| is_present(number) && number != 997, 0..1001);
 }
 
-/// Waits until so many segments are read; how many there were to read.
+/// Waits until `segments` segments have been read, and returns the total number to read.
 fn wait_for_segments(target: &TestTarget, segments: u64) -> u64 {
     loop {
         let progress = target.rebuild_progress().expect("the rebuild should still be running");
@@ -148,7 +148,7 @@ fn unindexed_segment_is_not_reused() {
     fixture.cut_power(0, None);
     fixture.disk.set_faults(slow());
     let target = open_early(fixture.disk.clone(), config, 0).unwrap();
-    // More than there is room for.
+    // More than fits.
     let responses: Vec<_> = (1000..2000).map(|number| start_store(&target, number, SMALL)).collect();
     let stored: Vec<u64> = (1000..)
         .zip(&responses)
@@ -164,7 +164,7 @@ fn unindexed_segment_is_not_reused() {
 
 #[test]
 fn space_is_reserved_for_rebuilding_a_lost_index() {
-    // One segment of 64 is what the index can take.
+    // The index may take up to 1/64 of the segments' space.
     let (segment_bytes, spare_segments) = (64 << 10, 3);
     let (mut fixture, config) = (Fixture::new(), settings(segment_bytes, 1000));
     let target = create(fixture.disk.clone(), config).unwrap();

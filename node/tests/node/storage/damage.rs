@@ -1,4 +1,4 @@
-//! Bytes that are not what was written: each is found, and costs no other shard.
+//! Every kind of on-disk corruption is detected, and affects no other shard.
 
 use super::{SEGMENT, SMALL};
 use crate::support::{
@@ -29,7 +29,7 @@ fn flipped_bit_damages_only_its_record() {
             let (target, lost) = if rebuild {
                 drop(target);
                 fixture.cut_power(0, None);
-                // Past the torn tail's rule a record of the last segment that does not verify was never there.
+                // A record in the last segment that fails verification is treated as torn, and dropped.
                 (open(fixture.disk.clone(), settings(SEGMENT, 4)).unwrap(), ShardError::NotFound)
             } else {
                 (target, ShardError::Damaged)
@@ -41,7 +41,7 @@ fn flipped_bit_damages_only_its_record() {
                 (Ok(()), Ok(())),
                 "offset {offset}"
             );
-            // A repaired copy is stored, not taken for one that is there.
+            // A repaired copy must be written, not deduplicated against the damaged one.
             assert_eq!(store(&target, 1, bytes), Ok(()));
             assert_eq!(fetch(&target, 1, bytes), Ok(()));
             assert_eq!(target.status().shards, 3);
@@ -69,13 +69,13 @@ fn torn_copy_never_replaces_earlier_intact_copy() {
     let (mut fixture, bytes) = (Fixture::new(), 40_000 / 64 * 64);
     let target = create(fixture.disk.clone(), settings(SEGMENT, 8)).unwrap();
     assert_eq!(store(&target, 1, bytes), Ok(()));
-    // Another copy, as of a shard that is moved or rebuilt; whole ones lie behind it.
+    // Write a second copy, as a move or repair would, followed by an intact record.
     target.mark_missing(key(1, bytes));
     assert_eq!((store(&target, 1, bytes), store(&target, 2, SMALL)), (Ok(()), Ok(())));
     drop(target);
     let torn = FIRST_RECORD as usize + record_bytes(bytes) + 4096;
     fixture.disk.damage(&file_name(0), |contents| contents[torn..torn + 4096].fill(0));
-    // The second time the torn copy lies in a segment whose payloads are not looked at any more.
+    // In the second pass, the torn copy is in a segment whose payloads are no longer verified at startup.
     for _ in 0..2 {
         fixture.cut_power(0, None);
         let target = open(fixture.disk.clone(), settings(SEGMENT, 8)).unwrap();
@@ -88,7 +88,7 @@ fn torn_copy_never_replaces_earlier_intact_copy() {
 fn unreadable_data_at_start_is_not_erased_or_overwritten() {
     let bytes = 40_000 / 64 * 64;
     let length = record_bytes(bytes);
-    // In the payload of the second record, and in the head of the last one.
+    // In the payload of the second record, and in the header of the last one.
     for (bad, hit, marked) in [(length + 8192, 1, vec![key(1, bytes)]), (2 * length, 2, vec![])] {
         let mut fixture = Fixture::new();
         let target = create(fixture.disk.clone(), settings(SEGMENT, 4)).unwrap();
@@ -133,12 +133,12 @@ fn stale_and_misdirected_records_are_recognised() {
     let target = create(fixture.disk.clone(), settings(SEGMENT, 4)).unwrap();
     assert_eq!(store(&target, 1, SMALL), Ok(()));
     assert_eq!(store(&target, 2, SMALL), Ok(()));
-    // A write that the disk acknowledged and never did: the space still holds zeroes.
+    // A lost write: the disk acknowledges it, but the space still holds zeroes.
     fixture.wait_until_idle();
     fixture.disk.set_faults(Faults { lose_write_after: Some(0), ..Faults::default() });
     assert_eq!(store(&target, 3, SMALL), Ok(()));
     assert_eq!(fetch(&target, 3, SMALL), Err(ShardError::Damaged));
-    // A whole good record, in the wrong place.
+    // An intact record in the wrong place.
     let (from, length) = (FIRST_RECORD as usize, record_bytes(SMALL));
     fixture.disk.damage(&file_name(0), |contents| contents.copy_within(from..from + length, from + length));
     assert_eq!(fetch(&target, 2, SMALL), Err(ShardError::Damaged));
@@ -151,7 +151,7 @@ fn misdirected_block_damages_only_the_record_it_hit() {
     let target = create(fixture.disk.clone(), settings(SEGMENT, 4)).unwrap();
     (0..10).for_each(|number| assert_eq!(store(&target, number, SMALL), Ok(())));
     drop(target);
-    // The head of the ninth record, with a higher number than those behind the place where it lies now.
+    // Copy the ninth record's header over the third. Its sequence number is higher than those of the records that follow.
     let (from, length) = (FIRST_RECORD as usize, record_bytes(SMALL));
     let (source, hit) = (from + 8 * length, from + 2 * length);
     fixture.disk.damage(&file_name(0), |contents| contents.copy_within(source..source + 4096, hit));
@@ -210,7 +210,7 @@ fn lost_active_segment_affects_no_others_across_reopens() {
     let target = create(fixture.disk.clone(), config).unwrap();
     let records_per_segment = u64::from(SEGMENT - FIRST_RECORD) / record_bytes(SMALL) as u64;
     (0..records_per_segment + 5).for_each(|number| assert_eq!(store(&target, number, SMALL), Ok(())));
-    // The segment after it is made ahead.
+    // Wait for the next segment to be preallocated.
     while !fixture.disk.names().contains(&file_name(2)) {
         std::thread::sleep(Duration::from_millis(10));
     }
@@ -226,7 +226,7 @@ fn lost_active_segment_affects_no_others_across_reopens() {
     let target = open(fixture.disk.clone(), config).unwrap();
     assert_eq!(store(&target, 1000, SMALL), Ok(()));
     drop(target);
-    // As if it had crashed before there was another checkpoint.
+    // Simulate a crash before the next checkpoint.
     fixture.cut_power(0, Some(&checkpoint));
     let target = open(fixture.disk.clone(), config).unwrap();
     assert!((0..records_per_segment).chain([1000]).all(|number| fetch(&target, number, SMALL) == Ok(())));
@@ -250,14 +250,14 @@ fn unreadable_header_quarantines_segment_and_many_fail_the_open() {
         let error = open_failing(too_many, u32::MAX).err().unwrap();
         assert!(error.is_loss(), "the error must count as a disk loss: {error}");
     }
-    // Both copies, once.
+    // Fail one read of each header copy.
     let target = open_failing(1, 2).unwrap();
     assert_eq!((lost(&target), quarantined()), (0, 0), "a transient fault must lose nothing");
     drop(target);
     let records_per_segment = (SEGMENT - FIRST_RECORD) as usize / record_bytes(bytes);
     let target = open_failing(1, u32::MAX).unwrap();
     assert_eq!((lost(&target), quarantined()), (records_per_segment, 1));
-    // Another segment gets its number, and the same happens to that one.
+    // A new segment reuses the number, and fails in the same way.
     (60..120).for_each(|number| assert_eq!(store(&target, number, bytes), Ok(())));
     drop(target);
     assert!(fixture.disk.names().contains(&file_name(0)));
@@ -278,7 +278,7 @@ fn unreadable_copy_is_queued_for_repair_and_many_poison_the_disk() {
     assert_eq!(marked, [key(0, SMALL), key(1, SMALL)]);
     assert!(!target.is_poisoned(), "a few unreadable copies must not poison the disk");
 
-    // A disk that got better: nothing has to be done. One that did not: the shard is stored again, elsewhere.
+    // A successful read clears the mark, and so does storing the shard again.
     fixture.disk.set_faults(Faults::default());
     assert_eq!(verify(&target, 0, SMALL), Ok(()));
     assert_eq!(target.damaged(), [key(1, SMALL)]);

@@ -1,4 +1,4 @@
-//! Whose folder it is, and that it stays there.
+//! Tests that a target checks its directory's identity, and notices if it is removed or replaced.
 
 use super::{SEGMENT, SMALL};
 use crate::support::{CLUSTER, Fixture, NODE, TARGET, create, open, remove_dir, settings, store};

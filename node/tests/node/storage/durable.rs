@@ -1,4 +1,4 @@
-//! What was acknowledged is durable, whatever happens to writes, flushes and threads.
+//! Acknowledged shards are durable despite failed writes, failed flushes and thread panics.
 
 use super::{SEGMENT, SMALL};
 use crate::support::{
@@ -48,7 +48,7 @@ fn failed_flush_acknowledges_nothing_and_poisons_permanently() {
     fixture.wait_until_idle();
     fixture.disk.set_faults(Faults { fail_flush_after: Some(0), ..Faults::default() });
     assert_eq!(store(&target, 2, SMALL), Err(ShardError::TargetOut));
-    // The disk's next flush would succeed: the target must not try.
+    // The disk's next flush would succeed, but the target must not retry.
     let (writes, flushes) = fixture.disk.counts();
     assert_eq!(store(&target, 3, SMALL), Err(ShardError::TargetOut));
     assert_eq!(
@@ -125,7 +125,7 @@ fn recovery_flushes_unflushed_records() {
         "the record was flushed before the process died"
     );
     fixture.disk = died;
-    // Long enough that no other flush, of zeroes written ahead, comes before the power cut.
+    // Long enough that no flush of zeroed-ahead space completes before the power cut.
     fixture.disk.set_faults(Faults { flush_delay: Duration::from_millis(300), ..Faults::default() });
     let target = open(fixture.disk.clone(), settings(SEGMENT, 4)).unwrap();
     assert_eq!(store(&target, 2, SMALL), Ok(()));
@@ -148,7 +148,7 @@ fn storage_thread_panic_poisons_target_and_fails_waiters() {
         assert_eq!(store(&target, 0, SMALL), Ok(()));
         fixture.wait_until_idle();
         fixture.disk.set_faults(Faults { panic_at: Some(call), ..Faults::default() });
-        // The job at hand is dropped with its thread; every other one is answered.
+        // The current job is dropped with its thread; every other job gets a response.
         let responses: Vec<_> = (1..200)
             .map(|number| match call {
                 DiskOp::Read => start_verify(&target, 0, SMALL),
@@ -158,7 +158,7 @@ fn storage_thread_panic_poisons_target_and_fails_waiters() {
         let responses: Vec<_> =
             responses.iter().map(|response| response.recv_timeout(Duration::from_secs(10))).collect();
         assert!(responses.iter().all(|response| *response != Err(RecvTimeoutError::Timeout)), "{call:?}");
-        // Out first, then closed to readers too.
+        // The target is poisoned first, and stops serving reads shortly afterwards.
         for _ in 0..500 {
             if fetch(&target, 0, SMALL) == Err(ShardError::TargetOut) {
                 break;
@@ -182,7 +182,7 @@ fn recovery_rewrites_records_whose_flush_failed() {
     fixture.wait_until_idle();
     fixture.disk.set_faults(Faults { fail_flush_after: Some(0), ..Faults::default() });
     assert_eq!(store(&target, 2, SMALL), Err(ShardError::TargetOut));
-    // Before anybody was told that the target is lost. The record can be read, and the next flush succeeds without writing it.
+    // The process dies before reporting the poisoned target. The record is readable, but the next flush would succeed without writing it.
     fixture.disk = fixture.disk.after_process_death(&fixture.dir.path().join("index-died"));
     let target = open(fixture.disk.clone(), settings(SEGMENT, 4)).unwrap();
     assert_eq!(store(&target, 2, SMALL), Ok(()));

@@ -1,4 +1,4 @@
-//! The index says where copies lie, and nothing depends on it.
+//! The index only locates copies, and can be lost without losing data.
 
 use super::{SEGMENT, SMALL, store_when_space_is_free};
 use crate::support::{
@@ -11,7 +11,7 @@ use tenfour_node::disk::{Disk, Faults, RealDisk};
 use tenfour_types::record::record_bytes;
 use tenfour_types::shard_service::ShardError;
 
-/// All copies, by pages of so many.
+/// Lists all copies, in pages of `limit`.
 fn listed(target: &TestTarget, limit: usize) -> Vec<tenfour_node::store::ShardKey> {
     let (mut found, mut after) = (Vec::new(), None);
     loop {
@@ -84,7 +84,7 @@ fn listing_merges_memory_and_disk_and_omits_tombstoned() {
     };
     let mut present: std::collections::BTreeSet<u64> = (0..300).step_by(3).collect();
     put(&target, &present.iter().copied().collect::<Vec<_>>());
-    // An orderly close writes the index; what follows is in memory.
+    // A clean close checkpoints the index; later changes are only in memory.
     drop(target);
     let target = open(fixture.disk.clone(), config).unwrap();
     let (more, deleted): (Vec<u64>, Vec<u64>) = ((1..400).step_by(7).collect(), (0..90).collect());
@@ -117,7 +117,7 @@ fn stale_index_does_not_corrupt_counts_of_reused_segment() {
     copy_dir(&fixture.index_dir(), &old);
     let target = open(fixture.disk.clone(), config).unwrap();
     assert_eq!(delete(&target, (0..40).map(|number| key(number, SMALL)).collect()), Ok(()));
-    // Until the segments of the first ones, and those with their tombstones, have been used again.
+    // Churn until the segments of the first shards, and those with their tombstones, have been recycled.
     for round in 1..8 {
         let numbers = round * 100..round * 100 + 40;
         numbers.clone().for_each(|number| assert_eq!(store_when_space_is_free(&target, number), Ok(())));
@@ -131,7 +131,7 @@ fn stale_index_does_not_corrupt_counts_of_reused_segment() {
     assert_eq!(target.status().shards, present.count() as u64);
 }
 
-/// On a disk on which not a byte more can be written, as far as the index is concerned.
+/// Simulates a disk on which the index cannot write anything.
 #[test]
 #[ignore = "started by the next one"]
 fn a_target_whose_index_has_no_room() {
@@ -159,7 +159,7 @@ fn index_out_of_space_does_not_poison_target() {
     assert!(output.contains("poisoned: None") && output.contains("1 passed"), "{output}");
 }
 
-/// In a process that may open no more files.
+/// Runs with the file descriptor limit exhausted.
 #[test]
 #[ignore = "started by the next one"]
 fn a_target_without_descriptors() {
@@ -176,9 +176,9 @@ fn a_target_without_descriptors() {
         assert_eq!(verify(&target, 0, SMALL), Err(ShardError::Overloaded));
         assert_eq!(fetch(&target, 1, SMALL), Err(ShardError::Overloaded));
     }
-    // More than there is room for in segments that are open.
+    // More than fits into the segments that are already open.
     let responses: Vec<_> = (100..300).map(|number| start_store(&target, number, SMALL)).collect();
-    // Time to give the target up, for one that would: the last answer cannot come.
+    // The last store cannot complete. The wait also gives a faulty implementation time to poison the target.
     assert!(responses.last().unwrap().recv_timeout(Duration::from_secs(2)).is_err());
     setrlimit(Resource::Nofile, original_limit).unwrap();
     assert!(responses.iter().all(|response| wait(response) == Ok(())));
@@ -192,7 +192,7 @@ fn descriptor_exhaustion_does_not_poison_target() {
     assert!(output.contains("poisoned: None") && output.contains("1 passed"), "{output}");
 }
 
-/// In a process that can neither write the index nor open it again, for a while.
+/// Runs while the process temporarily can neither write nor reopen the index.
 #[test]
 #[ignore = "started by the next one"]
 fn a_target_whose_index_is_closed_for_a_while() {
@@ -201,7 +201,7 @@ fn a_target_whose_index_is_closed_for_a_while() {
     let (files, length) = (getrlimit(Resource::Nofile), getrlimit(Resource::Fsize));
     setrlimit(Resource::Nofile, Rlimit { current: Some(0), ..files }).unwrap();
     setrlimit(Resource::Fsize, Rlimit { current: Some(0), ..length }).unwrap();
-    // Enough for a checkpoint; on a busy machine it has closed the index before the last of them.
+    // Enough to trigger a checkpoint. On a busy machine, that closes the index before the last store.
     let is_stored = |number: &u64| {
         let result = store_when_space_is_free(&target, *number);
         assert!(matches!(result, Ok(()) | Err(ShardError::Overloaded)), "{result:?}");

@@ -1,4 +1,4 @@
-//! A target under everything that a disk does to it, each test named after what happened.
+//! Tests of a target under disk faults.
 
 mod backfill;
 mod damage;
@@ -18,7 +18,7 @@ use tenfour_types::shard_service::ShardError;
 const SMALL: usize = SHARD_BYTES_MIN;
 const SEGMENT: u32 = 256 << 10;
 
-/// Space that was freed is found within a second.
+/// Stores a shard, retrying while the target is full. Freed space becomes available within a second.
 fn store_when_space_is_free(target: &TestTarget, number: u64) -> Result<(), ShardError> {
     let mut result = store(target, number, SMALL);
     for _ in 0..30 {

@@ -1,5 +1,4 @@
-//! Damage in the index's own files, wherever it is: the index is rebuilt, whether the start meets it or a read while the target runs, and
-//! neither the target nor a shard is lost for it.
+//! Damage anywhere in the index files causes a rebuild, whether it is found at startup or by a later read. Neither the target nor any shard is lost.
 
 use super::{SEGMENT, SMALL, store_when_space_is_free};
 use crate::damaged::{after_rebuild, files, flip, flush, retry_while_busy};
@@ -10,7 +9,7 @@ use tenfour_node::store::TargetSettings;
 use tenfour_types::shard_service::ShardError;
 
 const SETTINGS: fn() -> TargetSettings = || settings(SEGMENT, 40);
-/// Shards of which some were deleted again, in several checkpoints, and those that are left.
+/// Stores shards and deletes some, across several checkpoints. Returns the present and the deleted ones.
 fn populate(fixture: &mut Fixture) -> (Vec<u64>, Vec<u64>) {
     let target = create(fixture.disk.clone(), SETTINGS()).unwrap();
     let (mut present, mut deleted) = (Vec::new(), Vec::new());
@@ -54,7 +53,7 @@ fn index_damaged_anywhere_is_rebuilt() {
     for path in files(&intact) {
         let name = path.strip_prefix(&intact).unwrap().to_owned();
         let length = path.metadata().unwrap().len();
-        // How many parts a table has: fjall would ask for memory for as many.
+        // Also corrupt a table's section count, from which fjall sizes an allocation.
         let parts = std::fs::read(&path).unwrap().windows(4).rposition(|four| four == b"TOC!");
         let parts = parts.map(|at| at as u64 + 4);
         let offsets = [0, length / 2, length.saturating_sub(16)].into_iter().chain(parts);
@@ -77,7 +76,7 @@ fn index_damaged_at_runtime_recovers_automatically() {
     let mut fixture = Fixture::new();
     let (mut present, deleted) = populate(&mut fixture);
     let target = open(fixture.disk.clone(), SETTINGS()).unwrap();
-    // What nobody but the target's memory knows: a shard that is missing, and rows of no checkpoint.
+    // State that exists only in memory: a shard marked missing, and rows that are not checkpointed.
     target.mark_missing(key(5000, SMALL));
     assert_eq!(store(&target, 2000, SMALL), Ok(()));
     present.push(2000);
@@ -109,7 +108,7 @@ fn journal_damage_affecting_only_counts_loses_no_shard() {
     let target = open(fixture.disk.clone(), config).unwrap();
     (20..60).for_each(|number| assert_eq!(store(&target, number, SMALL), Ok(())));
     drop(target);
-    // These rows are in a table, their counts in the journal alone: as when one of the two has grown large.
+    // Leave the rows in a table and their counts only in the journal, as happens when only one keyspace is flushed.
     flush(&fixture.index_dir(), &["rows"]).unwrap();
     let index = fixture.index_dir();
     let journal = files(&index).into_iter().find(|path| path.extension().is_some_and(|end| end == "jnl"));
@@ -119,7 +118,7 @@ fn journal_damage_affecting_only_counts_loses_no_shard() {
     fixture.cut_power(0, Some(&index));
     let target = open(fixture.disk.clone(), config).unwrap();
     assert_eq!(target.status().shards, 60);
-    // A segment in which nothing seems to live is used again.
+    // A segment wrongly counted as dead would now be recycled.
     let more = (100..400).take_while(|number| store_when_space_is_free(&target, *number) == Ok(())).count();
     assert!(more > 50);
     assert!((0..60).all(|number| fetch(&target, number, SMALL) == Ok(())));

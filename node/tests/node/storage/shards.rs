@@ -1,4 +1,4 @@
-//! What is stored reads back, and what is no good record is refused.
+//! Stored shards can be read back, and invalid records are rejected.
 
 use super::{SEGMENT, SMALL};
 use crate::support::{

@@ -1,4 +1,4 @@
-//! A target that is full, and space that is made where shards were buried.
+//! Tests of full targets, and of reclaiming the space of deleted shards.
 
 use super::{SEGMENT, SMALL, store_when_space_is_free};
 use crate::support::{
@@ -12,13 +12,13 @@ use tenfour_types::limits::SHARD_BYTES_MAX;
 use tenfour_types::record::record_bytes;
 use tenfour_types::shard_service::ShardError;
 
-/// Stores these, all at once.
+/// Stores the shards concurrently.
 fn put(target: &TestTarget, numbers: impl Iterator<Item = u64>, bytes: usize) {
     let responses: Vec<_> = numbers.map(|number| start_store(target, number, bytes)).collect();
     assert!(responses.iter().all(|response| wait(response) == Ok(())));
 }
 
-/// Deletes one shard, which takes a tombstone for itself; space for it is made within seconds, or a minute on a busy machine.
+/// Deletes one shard, using a tombstone record of its own. Retries until there is space for it, which takes seconds, or up to a minute on a busy machine.
 fn delete_one(target: &TestTarget, number: u64) {
     let mut result = Err(ShardError::TargetFull);
     for _ in 0..600 {
@@ -31,7 +31,7 @@ fn delete_one(target: &TestTarget, number: u64) {
     assert_eq!(result, Ok(()), "{number}");
 }
 
-/// Stores shards until there is no more room; how many.
+/// Stores shards until the target is full, and returns their number.
 fn fill(target: &TestTarget) -> u64 {
     let stored = (0..).find(|number| store(target, *number, SMALL) != Ok(())).unwrap();
     assert_eq!(store(target, stored, SMALL), Err(ShardError::TargetFull));
@@ -42,11 +42,11 @@ fn delete_all(target: &TestTarget, numbers: impl Iterator<Item = u64>, bytes: us
     assert_eq!(delete(target, numbers.map(|number| key(number, bytes)).collect()), Ok(()));
 }
 
-/// Waits until nothing is moved any more, and says how much was.
+/// Waits until compaction is idle, and returns the bytes moved.
 fn wait_for_compaction(target: &TestTarget) -> u64 {
     let mut moved = target.moved_bytes();
     for _ in 0..30 {
-        // Twice as long as it takes to look for work.
+        // Twice the compactor's poll interval.
         std::thread::sleep(Duration::from_millis(1000));
         if std::mem::replace(&mut moved, target.moved_bytes()) == target.moved_bytes() {
             return moved;
@@ -64,7 +64,7 @@ fn full_target_rejects_before_enospc_and_serves_reads() {
         stored += 1;
         assert!(stored < 1000);
     }
-    // All of three segments but what is kept for tombstones.
+    // Three segments, minus the tombstone reserve.
     assert_eq!(stored, u64::from(3 * (SEGMENT - FIRST_RECORD) - SEGMENT / 16) / record_bytes(SMALL) as u64);
     assert_eq!(store(&target, 5000, SMALL), Err(ShardError::TargetFull));
     let status = target.status();
@@ -75,7 +75,7 @@ fn full_target_rejects_before_enospc_and_serves_reads() {
         "the status must show the target as full: {status:?}"
     );
     assert!((0..stored).all(|number| fetch(&target, number, SMALL) == Ok(())));
-    // And it can be emptied.
+    // Deleting still works on a full target.
     assert_eq!(delete(&target, (0..stored).map(|number| key(number, SMALL)).collect()), Ok(()));
     assert_eq!(store_when_space_is_free(&target, 5000), Ok(()));
 }
@@ -85,7 +85,7 @@ fn scattered_deletions_free_a_full_target() {
     let fixture = Fixture::new();
     let target = create(fixture.disk.clone(), settings(SEGMENT, 64)).unwrap();
     let stored = fill(&target);
-    // Ever so little of each segment.
+    // Delete a small fraction of each segment.
     let is_deleted = |number: u64| number % 7 == 3;
     (0..stored).filter(|number| is_deleted(*number)).for_each(|number| delete_one(&target, number));
     assert_eq!(store_when_space_is_free(&target, 5000), Ok(()));
@@ -101,7 +101,7 @@ fn spare_segments_stay_reserved_after_restart() {
         let fixture = Fixture::new();
         let target = create(fixture.disk.clone(), settings(SEGMENT, segments)).unwrap();
         let stored = fill(&target);
-        // More than the last segment has room for beside the shards.
+        // More tombstones than fit into the rest of the last segment.
         (0..8).for_each(|number| delete_one(&target, number));
         assert_eq!(store(&target, stored, SMALL), Err(ShardError::TargetFull));
         drop(target);
@@ -133,7 +133,7 @@ fn a_disk_that_runs_out_of_space_is_full_not_broken() {
     assert!((60..200).contains(&stored), "{stored} stored");
     assert!(target.status().healthy);
     assert!((0..stored).all(|number| fetch(&target, number, SMALL) == Ok(())));
-    // And it can be emptied, one by one.
+    // Deleting still works, one shard at a time.
     (0..stored).for_each(|number| delete_one(&target, number));
     assert_eq!(store_when_space_is_free(&target, 5000), Ok(()));
 }
@@ -143,7 +143,7 @@ fn deleted_shards_stay_deleted_and_segments_are_reused() {
     let mut fixture = Fixture::new();
     let config = settings(SEGMENT, 3);
     let mut target = create(fixture.disk.clone(), config).unwrap();
-    // Ten times what fits: impossible without recycling.
+    // Ten times the capacity, which requires recycling.
     for round in 0..30_u64 {
         let numbers = round * 50..(round + 1) * 50;
         for number in numbers.clone() {
@@ -154,7 +154,7 @@ fn deleted_shards_stay_deleted_and_segments_are_reused() {
         assert!(numbers.clone().all(|number| fetch(&target, number, SMALL) == Err(ShardError::NotFound)));
         if round % 5 == 4 {
             drop(target);
-            // Every other time the index is lost.
+            // Lose the index every second time.
             let index = fixture.index_dir();
             fixture.cut_power(round, (round % 2 == 0).then_some(index.as_path()));
             target = open(fixture.disk.clone(), config).unwrap();
@@ -175,7 +175,7 @@ fn sparse_segments_are_compacted_without_loss() {
     let is_live = |number: &u64| number % 4 == 1;
     put(&target, 0..800, SMALL);
     delete_all(&target, (0..800).filter(|number| !is_live(number)), SMALL);
-    // Thirteen of sixteen segments are in use, none of them is dead, and these are ten more.
+    // Thirteen of sixteen segments are in use and none is fully dead; these shards need ten more.
     for number in 1000..1600 {
         assert_eq!(store_when_space_is_free(&target, number), Ok(()), "{number}");
     }
@@ -209,7 +209,7 @@ fn compaction_of_large_records_terminates_and_frees_full_target() {
     }
     assert!(pairs >= 9, "expected one pair per segment, except the spare: {pairs}");
     delete_all(&target, 1000..1000 + pairs, small);
-    // Two of them fit into a segment, and a half: so some are moved, and then no more.
+    // A segment fits two and a half of them, so compaction moves some and then stops.
     wait_for_compaction(&target);
     assert!((0..600).any(|_| {
         std::thread::sleep(Duration::from_millis(100));
@@ -243,7 +243,7 @@ fn compaction_survives_power_cut() {
             std::thread::sleep(Duration::from_millis(2));
         }
         assert!(target.moved_bytes() > 0, "nothing moved");
-        // The index is lost, or older than all that.
+        // The index is either lost or older than the deletions.
         fixture.cut_power(seed, (seed % 2 == 0).then_some(old_index.as_path()));
         drop(target);
         let target = open(fixture.disk.clone(), config).unwrap();

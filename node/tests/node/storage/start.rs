@@ -1,4 +1,4 @@
-//! What a start reads of the segments: all headers, or those that the last checkpoint does not know, and never too few.
+//! Tests which segment headers are read at startup: all of them, or only those newer than the last checkpoint, but never too few.
 
 use super::SMALL;
 use crate::damaged::files;
@@ -17,25 +17,25 @@ use tenfour_types::Level;
 use tenfour_types::record::{Stamp, record_bytes};
 use tenfour_types::shard_service::ShardError;
 
-/// That of release d270f17, which reads all headers at every start.
+/// The level of release d270f17, which reads all headers at every start.
 const RELEASED: Level = Level(2);
 const SEGMENT: u32 = 64 << 10;
-/// Two of them fill a segment.
+/// Two shards of this size fill a segment.
 const BYTES: usize = 20_032;
-/// Segments that a node has read before it serves a disk.
+/// Number of segments that a node reads before it serves a disk.
 const FOREGROUND_SEGMENTS: usize = 64;
-/// The journal of lives.
+/// File name of the generation journal.
 const JOURNAL_FILE: &str = "lives";
 
 const SETTINGS: fn() -> TargetSettings = || settings(SEGMENT, 1000);
 
-/// A new target, opened for the second time: the journal of its index is no longer than what is in it from then on.
+/// Creates a target and reopens it, after which the index's journal file is no longer than its contents.
 fn create_at(fixture: &Fixture, level: Level) -> TestTarget {
     drop(create(fixture.disk.clone(), SETTINGS()).unwrap());
     open_at(fixture, level).0
 }
 
-/// Opens the target in a cluster of this level; how many ranges were read for it.
+/// Opens the target and sets its cluster level. Also returns the number of reads that opening took.
 fn open_at(fixture: &Fixture, level: Level) -> (TestTarget, u64) {
     let before = fixture.disk.reads();
     let target = open(fixture.disk.clone(), SETTINGS()).unwrap();
@@ -53,7 +53,7 @@ fn remove(target: &TestTarget, numbers: impl Iterator<Item = u64>) {
     assert_eq!(delete(target, numbers.map(|number| key(number, BYTES)).collect()), Ok(()));
 }
 
-/// Damages the header of the first segment, which holds shards 0 and 1: a start that reads it loses them.
+/// Damages the header of the first segment, which holds shards 0 and 1. A startup that reads this header loses them.
 fn damage_first_header(fixture: &Fixture) {
     fixture.disk.damage(&file_name(0), |contents| contents[..8192].fill(0xff));
 }
@@ -93,7 +93,7 @@ fn no_segment_generation_is_missed_at_any_crash_point() {
         let (target, _) = open_at(&fixture, Level::NEWEST);
         fixture.wait_until_idle();
         fixture.disk.set_faults(Faults { fail_writes_after: Some(writes), ..Faults::default() });
-        // Into segments that were used before.
+        // These go into recycled segments.
         let stored = (100..140).take_while(|number| store(&target, *number, BYTES) == Ok(())).count() as u64;
         drop(target);
         assert!(stored < 40);
@@ -115,7 +115,7 @@ fn no_segment_generation_is_missed_at_any_crash_point() {
     }
 }
 
-/// The journal of the index's own database.
+/// Opens the fjall journal of the index.
 fn journal(index: &Path) -> File {
     let found = files(index).into_iter().find(|path| path.extension().is_some_and(|end| end == "jnl"));
     File::options().write(true).open(found.expect("a journal")).unwrap()
@@ -149,7 +149,7 @@ fn partial_checkpoint_is_ignored() {
     }
 }
 
-/// What the index's database holds in `meta`: the checkpoint, and what it notes of each segment.
+/// Reads the checkpoint and the segment summaries from the index's `meta` keyspace.
 fn read_checkpoint(index: &Path, segments: u32) -> (Vec<u8>, Vec<Option<Vec<u8>>>) {
     let database = Database::builder(index).open().unwrap();
     let meta = database.keyspace("meta", KeyspaceCreateOptions::default).unwrap();
@@ -167,10 +167,10 @@ fn index_stays_compatible_with_release_until_level_is_raised() {
     let (target, _) = open_at(&fixture, RELEASED);
     remove(&target, 20..30);
     put(&target, 60..64);
-    // A segment that is made ready is noted by the next checkpoint.
+    // Let the next segment be prepared, so that the checkpoint includes it.
     fixture.wait_until_idle();
     drop(target);
-    // The release wants a note of each segment, of version 1, with the order of its life.
+    // The release expects a version 1 summary of each segment, with the order of its generation.
     let (checkpoint, summaries) = read_checkpoint(&fixture.index_dir(), 30);
     assert_eq!(checkpoint[0], 1);
     for (number, summary) in (0..).zip(summaries) {
@@ -181,7 +181,7 @@ fn index_stays_compatible_with_release_until_level_is_raised() {
         assert_eq!((summary[0], &summary[1..9]), (1, &order.to_le_bytes()[..]), "{number}");
     }
     assert!(!fixture.disk.names().iter().any(|name| name == JOURNAL_FILE));
-    // It leaves its own checkpoint behind, which stands in one keyspace and ends sooner.
+    // Simulate the release's checkpoint, which is shorter and stored in only one keyspace.
     {
         let database = Database::builder(fixture.index_dir()).open().unwrap();
         let keyspace = |name| database.keyspace(name, KeyspaceCreateOptions::default).unwrap();
@@ -225,7 +225,7 @@ fn all_headers_are_read_without_intact_generation_journal() {
             "missing" => contents.clear(),
             "damaged" => contents.iter_mut().for_each(|byte| *byte ^= 0xff),
             "older than the checkpoint" => *contents = old,
-            // As if so many lives had begun since that the ring has come round.
+            // As if so many generations had started since that the ring buffer has wrapped.
             _ => contents.chunks_mut(64 << 10).for_each(|copy| copy[..30 * 64].fill(0)),
         });
         let (target, reads) = open_at(&again, Level::NEWEST);
@@ -267,7 +267,7 @@ fn full_disk_is_served_without_generation_journal() {
     let target = create_at(&fixture, RELEASED);
     put(&target, 0..20);
     fixture.wait_until_idle();
-    // Enough for checkpoints.
+    // Leave just enough space for checkpoints.
     let used: u64 = {
         let mut used = 0;
         for name in fixture.disk.names() {
@@ -289,7 +289,7 @@ fn full_disk_is_served_without_generation_journal() {
     assert!(fixture.disk.names().iter().any(|name| name == JOURNAL_FILE));
 }
 
-/// Segments that hold a shard each, all but empty, as if they had been written in this order.
+/// Creates `count` segments with one shard each, as if written in order.
 fn make_segments(dir: &Path, count: u32) {
     let superblock = superblock_of(dir).unwrap().unwrap();
     for number in 0..count {
@@ -336,7 +336,7 @@ fn measure_start_time() {
         let whole = started.elapsed();
         target.set_level(level);
         assert_eq!(target.status().shards, u64::from(count), "{what}");
-        // Until what is zeroed ahead is.
+        // Wait for zeroing ahead to finish.
         std::thread::sleep(Duration::from_millis(500));
         let started = Instant::now();
         drop(target);
@@ -346,7 +346,7 @@ fn measure_start_time() {
     lose_index();
     start("no index, served meanwhile", RELEASED, FOREGROUND_SEGMENTS);
     start("level 2", RELEASED, FOREGROUND_SEGMENTS);
-    // It reads what the level before has left.
+    // This start reads the index written at the previous level.
     start("level 3, for the first time", Level::NEWEST, FOREGROUND_SEGMENTS);
     start("level 3", Level::NEWEST, FOREGROUND_SEGMENTS);
 }

@@ -96,7 +96,7 @@ pub(super) fn read_metadata(version: i16, topic: &str, mut body: Bytes) -> io::R
         body.try_get_u8()?; // is_internal
         let mut leaders = BTreeMap::new();
         for _ in 0..body.try_get_i32()? {
-            body.try_get_i16()?; // A partition's error: if it matters, there is no leader.
+            body.try_get_i16()?; // Partition error code. Ignored, because a relevant error also shows as a missing leader.
             leaders.insert(body.try_get_i32()?, body.try_get_i32()?);
             for _list in ["replica_nodes", "isr_nodes"] {
                 for _ in 0..body.try_get_i32()? {
@@ -151,8 +151,8 @@ pub(super) fn record_batch(key: &[u8], value: &[u8], timestamp_ms: i64) -> Vec<u
     let mut checked = Vec::new();
     checked.put_i16(0); // attributes
     checked.put_i32(0); // last offset delta
-    checked.put_i64(timestamp_ms); // first
-    checked.put_i64(timestamp_ms); // greatest
+    checked.put_i64(timestamp_ms); // base timestamp
+    checked.put_i64(timestamp_ms); // max timestamp
     checked.put_i64(-1); // producer id
     checked.put_i16(-1); // producer epoch
     checked.put_i32(-1); // base sequence
@@ -201,7 +201,7 @@ fn get_string(body: &mut Bytes) -> io::Result<String> {
     Ok(String::from_utf8_lossy(&body.split_to(length)).into_owned())
 }
 
-/// The bytes, after their length as a zigzag varint.
+/// Writes `bytes`, prefixed with their length as a zigzag varint.
 fn put_varint_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
     let mut rest = bytes.len() << 1;
     while rest >= 0x80 {

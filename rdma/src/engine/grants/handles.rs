@@ -1,4 +1,4 @@
-//! Grants, as those who gave them hold them: what is written to can be looked at only when it can no longer be changed.
+//! Grant handles, held by the granting side. Writable memory can be read only after the peer can no longer modify it.
 
 use super::{ADDRESS_BASE, GrantHandle, GrantKey, GrantTable, Memory, Right};
 use crate::memory::{Buffer, DeviceRegion, Frozen};
@@ -14,10 +14,9 @@ use std::time::Duration;
 #[derive(Debug)]
 pub struct Open;
 
-/// The peer of one connection may WRITE to exactly this range, until it is sealed, dropped or expired.
+/// Allows the peer of one connection to WRITE to exactly this range, until the grant is sealed, dropped or expired.
 ///
-/// There is no way to its bytes but [`Grant::seal`]: what a peer can still change cannot be looked at. Dropping it revokes
-/// it; the memory returns to the pool when no operation can touch it any more.
+/// The bytes are accessible only through [`Grant::seal`], so they are never read while the peer can still modify them. Dropping the grant revokes it; the memory returns to the pool once no operation can access it.
 pub struct Grant<S = Open> {
     handle: GrantHandle,
     range: Range<usize>,
@@ -25,19 +24,18 @@ pub struct Grant<S = Open> {
 }
 
 impl Grant<Open> {
-    /// The name to tell the peer.
+    /// Returns the descriptor to send to the peer.
     pub fn remote(&self) -> Remote {
         self.handle.remote
     }
 
-    /// Revokes it, waits for a write in progress to end or be cut off, and takes the bytes. Waits for nothing in the common
-    /// case.
+    /// Revokes the grant, waits for any WRITE in progress to finish or be aborted, and returns the bytes. Usually does not have to wait.
     pub async fn seal(self) -> Sealed {
         let Self { mut handle, range, .. } = self;
         let writes = handle.encrypted_writes();
         let mut buffer = match handle.revoke(true) {
             Ok(Some(Memory::Writable(buffer))) => Some(buffer),
-            // The engine returns the buffer whatever happens to it: `IncomingWrite` does so in its `drop`.
+            // The engine always returns the buffer, in the `drop` of `IncomingWrite`.
             Err(receiver) => receiver.await.ok(),
             Ok(_) => None,
         };
@@ -54,7 +52,7 @@ impl fmt::Debug for Grant<Open> {
     }
 }
 
-/// Other tasks get their turn after so many bytes.
+/// Bytes decrypted before yielding to other tasks.
 const DECRYPT_YIELD_BYTES: usize = 2 << 20;
 
 async fn decrypt(written: &mut [u8], writes: Vec<EncryptedWrite>) {
@@ -73,13 +71,13 @@ async fn decrypt(written: &mut [u8], writes: Vec<EncryptedWrite>) {
 
 /// Bytes that a peer wrote and can no longer change.
 pub struct Sealed {
-    /// Always there: only `into_buffer` takes it, with `self`.
+    /// Always `Some`: only `into_buffer` takes it, consuming `self`.
     buffer: Option<Buffer>,
     range: Range<usize>,
 }
 
 impl Sealed {
-    /// The whole buffer that the grant was made of, for its owner to write to again.
+    /// Returns the whole underlying buffer for reuse.
     pub fn into_buffer(self) -> Buffer {
         match self.buffer {
             Some(buffer) => buffer,
@@ -103,18 +101,18 @@ impl fmt::Debug for Sealed {
     }
 }
 
-/// The peer of one connection may READ exactly this range, until it is revoked, dropped or expired. The bytes cannot change.
+/// Allows the peer of one connection to READ exactly this range, until the grant is revoked, dropped or expired. The bytes are immutable.
 pub struct ReadGrant {
     handle: GrantHandle,
 }
 
 impl ReadGrant {
-    /// The name to tell the peer.
+    /// Returns the descriptor to send to the peer.
     pub fn remote(&self) -> Remote {
         self.handle.remote
     }
 
-    /// Ends it: no READ begins any more. One in progress ends with the old bytes, and holds them so long.
+    /// Rejects new READs. A READ in progress completes with the old bytes, and keeps them alive until then.
     pub fn revoke(self) {}
 }
 
@@ -124,21 +122,21 @@ impl fmt::Debug for ReadGrant {
     }
 }
 
-/// The peer of one connection may READ exactly this range of a device's memory, or WRITE to it, until it is ended, dropped or expired.
+/// Allows the peer of one connection to READ or WRITE exactly this range of device memory, until the grant is ended, dropped or expired.
 pub struct DeviceGrant {
     handle: GrantHandle,
 }
 
 impl DeviceGrant {
-    /// The name to tell the peer.
+    /// Returns the descriptor to send to the peer.
     pub fn remote(&self) -> Remote {
         self.handle.remote
     }
 
-    /// Ends it, and waits until the peer can touch the memory no more.
+    /// Revokes the grant, and waits until the peer can no longer access the memory.
     pub async fn end(mut self) {
         if let Err(receiver) = self.handle.revoke(true) {
-            // There is no buffer to come back: the end of the promise is all that is told.
+            // No buffer is sent back; the sender is dropped once the key is revoked.
             let _ = receiver.await;
         }
     }
@@ -150,7 +148,7 @@ impl fmt::Debug for DeviceGrant {
     }
 }
 
-/// Grants a range of a device's memory, to which `key` is given by a device.
+/// Grants a range of device memory. `key` obtains the key from the RDMA device.
 pub(crate) fn grant_device(
     table: &Arc<GrantTable>,
     region: &DeviceRegion,
@@ -168,7 +166,7 @@ pub(crate) fn grant_device(
     Ok(DeviceGrant { handle })
 }
 
-/// Grants a range of a buffer for writing; what is not granted comes back.
+/// Grants a range of a buffer for writing. On failure, the error returns the buffer.
 pub(crate) fn grant_write(
     table: &Arc<GrantTable>,
     buffer: Buffer,
@@ -208,7 +206,7 @@ pub(crate) fn grant_read(
     Ok(ReadGrant { handle })
 }
 
-/// For providers that check accesses in this process.
+/// Key allocator for providers that check accesses in this process.
 pub(crate) fn random_key(_address: u64, _bytes: u32, _right: Right) -> Result<GrantKey, GrantError> {
     Ok(GrantKey::Random)
 }

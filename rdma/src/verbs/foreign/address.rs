@@ -1,7 +1,6 @@
-//! Where a dynamically connected target is: what the device puts into each request for it.
+//! Address handles for dynamically connected (DC) targets, which every work request needs.
 //!
-//! On Ethernet that is the target's GID, and the kernel asks the network for what lies beneath; on InfiniBand it is the port's local identifier, and the
-//! GID too where the target is in another subnet.
+//! On Ethernet, the address is the target's GID, from which the kernel resolves the link-layer address. On InfiniBand it is the port's LID, plus the GID if the target is in another subnet.
 
 use super::super::ffi::ProtectionDomain;
 use super::port::{Gid, Port};
@@ -13,28 +12,28 @@ use std::ptr::NonNull;
 use std::sync::Arc;
 
 const HOP_LIMIT: u8 = 64;
-/// Of a GID, the first bytes name the subnet.
+/// Length of a GID's subnet prefix.
 const PREFIX_BYTES: usize = 8;
 
-/// A target, and the way to it.
+/// A DC target and its address handle.
 pub(super) struct Destination {
     pub(super) address: AddressHandle,
     pub(super) target: DynamicTarget,
 }
 
-/// The device's own form of an address.
+/// An owned `ibv_ah`.
 pub(super) struct AddressHandle {
     handle: NonNull<ibv_ah>,
     _domain: Arc<ProtectionDomain>,
 }
 
-// SAFETY: libibverbs may be called from every thread, and the address never changes.
+// SAFETY: libibverbs is thread-safe, and the address never changes.
 unsafe impl Send for AddressHandle {}
 // SAFETY: as above.
 unsafe impl Sync for AddressHandle {}
 
 impl AddressHandle {
-    /// May wait for the network to say where the target is.
+    /// May block on address resolution.
     pub(super) fn create(domain: &Arc<ProtectionDomain>, mut address: ibv_ah_attr) -> io::Result<Self> {
         // SAFETY: a live domain and a structure of the right type, which is copied.
         let handle = unsafe { ibv_create_ah(domain.as_ptr(), &raw mut address) };
@@ -49,7 +48,7 @@ impl AddressHandle {
 
 impl Drop for AddressHandle {
     fn drop(&mut self) {
-        // SAFETY: created by us; requests have a copy of what it says.
+        // SAFETY: we created it, and posted requests have their own copy of the address.
         let code = unsafe { ibv_destroy_ah(self.handle.as_ptr()) };
         if code != 0 {
             tracing::error!(code, "failed to destroy an address handle");
@@ -57,7 +56,7 @@ impl Drop for AddressHandle {
     }
 }
 
-/// The way to a target from this port, speaking from `gid`; else why there is none, in one line.
+/// Builds the address attributes for reaching `target` from `port` and the local `gid`. The error is a one-line reason.
 pub(super) fn address_attributes(
     target: &DynamicTarget,
     port: &Port,

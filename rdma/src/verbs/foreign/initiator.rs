@@ -1,9 +1,8 @@
-//! A DC initiator: a queue pair that is connected to nobody. Each of its work requests names a target, and the device connects to that by itself.
+//! A DC initiator: an unconnected queue pair. Each work request names a target, to which the device connects on demand.
 //!
-//! It is made once, and lent to one transfer after the other ([`super::lending`]). After a failure the device has it in the error state, and it
-//! is reset. What it may be asked in which state is the kernel's to say (`modify_dci_qp_is_ok` of `mlx5_ib`).
+//! It is created once, and leased to one transfer at a time ([`super::lending`]). A failure puts it in the error state, after which it is reset. The kernel defines the allowed transitions (`modify_dci_qp_is_ok` in `mlx5_ib`).
 //!
-//! Invariant: from the end of a transfer to the beginning of the next nothing can be posted, and nothing is moved.
+//! Invariant: between transfers, nothing can be posted and no data moves.
 
 use super::super::cm::{RETRIES, RNR_RETRIES, ack_timeout};
 use super::super::context::Context;
@@ -22,7 +21,7 @@ use rdma_sys::{
 use std::io;
 use std::mem::zeroed;
 
-/// READs that may be on their way at once, if the device has as many.
+/// Maximum number of outstanding READs, if the device supports that many.
 const READS_MAX: i32 = 16;
 
 struct Handle {
@@ -30,23 +29,22 @@ struct Handle {
     phase: Phase,
 }
 
-// SAFETY: libibverbs may be called from every thread.
+// SAFETY: libibverbs is thread-safe.
 unsafe impl Send for Handle {}
 // SAFETY: as above; between `ibv_wr_start` and `ibv_wr_complete` the library holds a lock of the queue pair.
 unsafe impl Sync for Handle {}
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Phase {
-    /// As it was made, or reset.
+    /// Newly created, or reset.
     Reset,
-    /// Ready to send, and nobody's.
+    /// Ready to send, and not leased.
     Idle,
-    /// At work for a transfer.
+    /// Leased to a transfer.
     InUse,
     Destroyed,
 }
 
-/// See the module.
 pub(super) struct InitiatorQueuePair {
     handle: RwLock<Handle>,
     number: u32,
@@ -54,7 +52,7 @@ pub(super) struct InitiatorQueuePair {
 }
 
 impl InitiatorQueuePair {
-    /// For so many requests at once.
+    /// Creates an initiator for up to `requests` outstanding requests.
     pub(super) fn create(
         context: Context,
         domain: &ProtectionDomain,
@@ -65,7 +63,7 @@ impl InitiatorQueuePair {
             Mlx5::for_device(context).map_err(|error| ForeignError::NotSupported(error.to_string()))?;
         let reads = context.attributes().map_err(ForeignError::Device)?.max_qp_init_rd_atom;
         let raw = library.create(context, domain, queue, requests).map_err(|error| match error.kind() {
-            // What devices and kernels say that know of no such queue pairs.
+            // Devices and kernels without DC support return these errors.
             io::ErrorKind::Unsupported | io::ErrorKind::InvalidInput => ForeignError::NotSupported(format!(
                 "{} does not support DC queue pairs: {error}",
                 context.name()
@@ -82,7 +80,7 @@ impl InitiatorQueuePair {
         self.number
     }
 
-    /// Begins a transfer.
+    /// Prepares the queue pair for a transfer.
     pub(super) fn activate(&self, port: &Port) -> io::Result<()> {
         let mut handle = self.handle.write();
         match handle.phase {
@@ -109,7 +107,7 @@ impl InitiatorQueuePair {
         attributes.ah_attr.port_num = port.number;
         attributes.ah_attr.sl = port.class.1;
         let fields = mask::IBV_QP_STATE | mask::IBV_QP_PATH_MTU;
-        // Older kernels take no service level here, and have that of each request's address.
+        // Older kernels reject a service level here, and use the one in each request's address.
         modify(&mut attributes, fields | mask::IBV_QP_AV).or_else(|_| modify(&mut attributes, fields))?;
         attributes.qp_state = state::IBV_QPS_RTS;
         attributes.timeout = ack_timeout();
@@ -125,7 +123,7 @@ impl InitiatorQueuePair {
         modify(&mut attributes, fields)
     }
 
-    /// Posts one READ or WRITE. What it names stays the pending operation's until its completion.
+    /// Posts one READ or WRITE. The pending operation owns its memory until it completes.
     pub(super) fn post(&self, request: &WorkRequest, to: &Destination) -> io::Result<()> {
         let handle = self.handle.read();
         if handle.phase != Phase::InUse {
@@ -154,7 +152,7 @@ impl InitiatorQueuePair {
         })
     }
 
-    /// Ends a transfer of which nothing is outstanding.
+    /// Ends a transfer that has no outstanding requests.
     pub(super) fn set_idle(&self) {
         let mut handle = self.handle.write();
         if handle.phase == Phase::InUse {
@@ -162,16 +160,16 @@ impl InitiatorQueuePair {
         }
     }
 
-    /// Ends a transfer that failed, or was given up. When it returns true, nothing is moved for it any more.
+    /// Ends a failed or cancelled transfer. If this returns true, no more data moves for it.
     pub(super) fn reset(&self) -> bool {
         {
             let handle = self.handle.read();
             if handle.phase == Phase::InUse {
-                // SAFETY: a live queue pair. What is being posted ends sooner in the error state.
+                // SAFETY: a live queue pair. The error state makes a post in progress finish sooner.
                 unsafe { enter_error(handle.raw.pair) };
             }
         }
-        // Held until it is done: who comes second must not return before.
+        // Hold the lock until the reset is done, so that a concurrent caller cannot return earlier.
         let mut handle = self.handle.write();
         if handle.phase != Phase::InUse {
             return true;
@@ -189,14 +187,14 @@ impl InitiatorQueuePair {
         destroy(&mut handle)
     }
 
-    /// Whether it can be lent again.
+    /// Returns whether the queue pair can be leased again.
     pub(super) fn is_usable(&self) -> bool {
         self.handle.read().phase != Phase::Destroyed
     }
 }
 
 fn destroy(handle: &mut Handle) -> bool {
-    // SAFETY: a live queue pair, destroyed once: the phase tells.
+    // SAFETY: a live queue pair; the phase ensures that it is destroyed only once.
     let destroyed = check(unsafe { ibv_destroy_qp(handle.raw.pair.as_ptr()) });
     handle.phase = Phase::Destroyed;
     destroyed.inspect_err(|error| tracing::error!(%error, "failed to destroy a queue pair")).is_ok()

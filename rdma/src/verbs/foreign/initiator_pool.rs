@@ -1,7 +1,6 @@
-//! The DC initiators of a domain: made when they are wanted, up to a bound, and lent to one transfer at a time. A device that has work for a second
-//! target waits until the first has acknowledged all of its own, so that transfers which shared one would wait for each other.
+//! A domain's pool of DC initiators, which are created on demand up to a limit, and leased to one transfer at a time. An initiator switches targets only after the previous one has acknowledged everything, so transfers that shared one would block each other.
 //!
-//! Invariant: an initiator returns when nobody takes completions for the transfer any more, so that none is taken for another's.
+//! Invariant: an initiator is returned only after the transfer has stopped polling its completions, so that none is attributed to another transfer.
 
 use super::super::ffi::{CompletionQueue, ProtectionDomain};
 use super::super::queue_pair::WorkRequest;
@@ -16,27 +15,26 @@ use std::mem::zeroed;
 use std::sync::Arc;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// Transfers at once; more wait for a place. A user of a gateway has half of them at most.
+/// Maximum number of concurrent transfers; further ones wait. A single gateway user gets at most half of them.
 const TRANSFERS_MAX: usize = 512;
-/// Completions taken at a time.
+/// Completions per poll.
 const BATCH: usize = 8;
 
-/// See the module.
 pub(super) struct InitiatorPool {
     free: Mutex<Vec<Arc<Initiator>>>,
     pub(super) permits: Arc<Semaphore>,
 }
 
-/// The queue pair before its queue, and both before their domain.
+/// Field order matters: the queue pair is dropped before its queue, and both before their domain.
 pub(super) struct Initiator {
     pub(super) queue_pair: InitiatorQueuePair,
     pub(super) queue: CompletionQueue,
     pub(super) _domain: Arc<ProtectionDomain>,
-    /// What the channel tells of the queue.
+    /// Identifies the queue in the channel's events.
     pub(super) number: usize,
 }
 
-/// An initiator as one transfer has it.
+/// An initiator leased to one transfer.
 pub(super) struct InitiatorLease {
     pub(super) initiator: Arc<Initiator>,
     to: Destination,
@@ -51,7 +49,7 @@ impl Default for InitiatorPool {
 }
 
 impl InitiatorPool {
-    /// One that is free, or is made now, for a transfer that has this place.
+    /// Leases a free initiator, or creates one, for the transfer that holds `permit`.
     pub(super) fn lease(
         self: &Arc<Self>,
         create: impl FnOnce() -> Result<Initiator, ForeignError>,
@@ -74,7 +72,7 @@ impl Initiator {
         // SAFETY: plain structures of numbers, for the library to fill in.
         let mut stale: [ibv_wc; BATCH] = unsafe { zeroed() };
         while self.queue.poll(&mut stale) > 0 {}
-        // After what the last transfer has left: that would ring before anybody listens, and the queue rings once.
+        // Arm after draining the previous transfer's completions, which would otherwise trigger the one-shot event before anyone listens.
         self.queue.arm()?;
         self.queue_pair.activate(port)
     }

@@ -1,9 +1,8 @@
-//! What is outstanding on one queue pair, and what becomes of it.
+//! Tracks one queue pair's outstanding operations and their completions.
 //!
-//! Every operation is signalled and found by its number, so that it does not matter in which order threads get to post. The first
-//! that fails ends the queue pair, as the device has it; what is outstanding then is flushed.
+//! Every operation is signalled and looked up by id, so threads may post in any order. The first failure ends the queue pair, as it does in the device, and flushes all outstanding operations.
 //!
-//! Invariant: an operation's memory is let go by its completion, or after the queue pair was destroyed or reset.
+//! Invariant: an operation's memory is released only by its completion, or after the queue pair was destroyed or reset.
 
 use super::super::ffi::{Access, ProtectionDomain, Region};
 use super::super::queue_pair::{LocalBuffer, WorkKind, WorkRequest};
@@ -24,20 +23,20 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Notify, Semaphore, oneshot};
 
-/// Marks the number of a receive.
+/// Marks the work request id of a receive.
 const RECEIVE_FLAG: u64 = 1 << 63;
-/// Completions taken at a time.
+/// Completions per poll.
 const BATCH: usize = 8;
-/// A software device gets larger posts from a thread that may block, bytes.
+/// On a software device, larger requests are posted from a blocking thread.
 const BLOCKING_POST_BYTES: usize = 64 << 10;
 
-/// What an operation needs until it is done.
+/// The memory that an operation holds until it completes.
 pub(super) enum OperationMemory {
     Buffer(Buffer),
     Frozen(Frozen),
 }
 
-/// Who waits for it.
+/// The channel for an operation's result.
 pub(super) enum Waiter {
     Buffer(oneshot::Sender<Result<Buffer, OperationError>>),
     Unit(oneshot::Sender<Result<(), OperationError>>),
@@ -53,10 +52,10 @@ impl Waiter {
 }
 
 struct State {
-    /// By number.
+    /// Outstanding operations by work request id.
     pending: HashMap<u64, (OperationMemory, Waiter)>,
     next: u64,
-    /// Receives that the device has, and arrivals that nobody has taken: together no more than there may be receives.
+    /// Number of posted receives. Together with unconsumed `arrivals`, at most `RECEIVES_MAX`.
     receives: u32,
     arrivals: VecDeque<Arrival>,
     connected: bool,
@@ -70,7 +69,7 @@ pub(super) struct Link {
     arrived: Notify,
     gid: Gid,
     psn: u32,
-    /// Before its domain.
+    /// Must be dropped before `domain`.
     transport: Transport,
     domain: Arc<ProtectionDomain>,
     shared: Arc<Shared>,
@@ -136,10 +135,10 @@ impl Link {
         })
     }
 
-    /// A registration of exactly these bytes of the pool, for the other end of this queue pair.
+    /// Registers exactly this range of the pool, for access by the queue pair's peer.
     pub(super) fn register(&self, offset: usize, bytes: usize, access: Access) -> io::Result<Region> {
         let memory = self.shared.pool.mapping().base().as_ptr().wrapping_add(offset);
-        // SAFETY: the range lies in the pool's mapping, as it is a buffer's; the pool outlives this link, which whoever has the region keeps.
+        // SAFETY: the range belongs to a buffer, so it is inside the pool's mapping. The region's holder keeps this link alive, and with it the pool.
         unsafe { Region::register(&self.domain, memory, bytes, ADDRESS_BASE + offset as u64, access) }
     }
 
@@ -160,7 +159,7 @@ impl Link {
                 (frozen.pool_offset(), self.shared.pool.owns_frozen(frozen) && bytes <= frozen.len())
             }
         };
-        // A domain to itself has no registration of ours that could be posted from.
+        // A link with a private protection domain has no pool registration to post from.
         let is_shared = Arc::ptr_eq(&self.domain, &self.shared.domain);
         let length = u32::try_from(bytes).ok().filter(|_| fits && is_shared);
         let length = length.ok_or(OperationError::LocalProtection)?;
@@ -239,12 +238,12 @@ impl Link {
         }
     }
 
-    /// The completion queue has rung.
+    /// Handles an event of the completion queue.
     pub(super) fn on_completion_event(&self) {
         if let Err(error) = self.transport.queue().arm() {
             tracing::error!(%error, "failed to arm a completion queue");
         }
-        // What came before it was armed does not ring: the queue is emptied after.
+        // Drain after arming, since earlier completions raise no event.
         loop {
             // SAFETY: plain structures of numbers, for the library to fill in.
             let mut completions: [ibv_wc; BATCH] = unsafe { zeroed() };
@@ -291,7 +290,7 @@ impl Link {
         self.arrived.notify_waiters();
     }
 
-    /// Ends the queue pair, once. The operation of this number gets `error`, the others are flushed. When it returns, nothing is moved any more.
+    /// Ends the queue pair; idempotent. Operation `number` fails with `error`, and the others are flushed. No data moves after this returns.
     pub(super) fn fail(&self, number: Option<u64>, error: OperationError) {
         let (pending, is_idle) = {
             let mut state = self.state.lock();
@@ -312,8 +311,7 @@ impl Link {
     }
 }
 
-/// A WRITE that another thread is posting. Who gives up meanwhile has nothing to wait for it with, and it could land at any time after: the queue pair
-/// ends first.
+/// Guards a WRITE that another thread is posting. If the caller is cancelled meanwhile, the WRITE could land at any later time, so dropping the guard ends the queue pair.
 struct WriteGuard<'a>(Option<&'a Link>);
 
 impl Drop for WriteGuard<'_> {

@@ -1,7 +1,6 @@
-//! What libmlx5 has beyond verbs: queue pairs of the dynamically connected (DC) transport. It is looked for when the first of them is wanted,
-//! so that no build and no other device needs it; for a device of its own, libibverbs has loaded the same file as the driver.
+//! Bindings to libmlx5 for dynamically connected (DC) queue pairs. The library is loaded on first use, so that builds and other devices do not need it. For an mlx5 device, libibverbs has already loaded the same file as its driver.
 //!
-//! The structures are the beginnings of those in rdma-core's `mlx5dv.h`; a mask in each says how much of it counts.
+//! The structures are prefixes of those in rdma-core's `mlx5dv.h`; a mask in each says which fields are valid.
 
 use super::super::context::Context;
 use super::super::ffi::{CompletionQueue, ProtectionDomain};
@@ -19,8 +18,7 @@ const LIBRARY: &CStr = c"libmlx5.so.1";
 /// `MLX5DV_QP_INIT_ATTR_MASK_QP_CREATE_FLAGS` and `MLX5DV_QP_INIT_ATTR_MASK_DC`.
 const HAS_FLAGS: u64 = 1;
 const HAS_DC: u64 = 1 << 1;
-/// `MLX5DV_QP_CREATE_DISABLE_SCATTER_TO_CQE`: short bytes that were read would come with their completion, and be copied to where the memory
-/// is for the device, not for this process.
+/// `MLX5DV_QP_CREATE_DISABLE_SCATTER_TO_CQE`. Without it, short READs would arrive inside their completion, and be copied to the buffer's device address, which is not valid in this process.
 const DISABLE_SCATTER_TO_CQE: u32 = 1 << 3;
 /// `MLX5DV_DCTYPE_DCI`.
 const INITIATOR: c_uint = 2;
@@ -43,7 +41,7 @@ struct DynamicAttributes {
 
 type SetAddress = unsafe extern "C" fn(*mut Setters, *mut ibv_ah, u32, u64);
 
-/// `mlx5dv_qp_ex`, up to what is used.
+/// The used prefix of `mlx5dv_qp_ex`.
 #[repr(C)]
 pub(super) struct Setters {
     comp_mask: u64,
@@ -51,12 +49,12 @@ pub(super) struct Setters {
 }
 
 impl Setters {
-    /// Says where the work request that was begun last goes.
+    /// Sets the DC target of the work request being built.
     ///
     /// # Safety
-    /// The pointer is a live queue pair's, between `ibv_wr_start` and `ibv_wr_complete`; the address handle is alive.
+    /// `this` must belong to a live queue pair between `ibv_wr_start` and `ibv_wr_complete`, and the address handle must be alive.
     pub(super) unsafe fn set(this: NonNull<Self>, address: *mut ibv_ah, target: u32, key: u64) {
-        // SAFETY: as the caller promises. `raw_handles` has seen that the function is there.
+        // SAFETY: guaranteed by the caller. `raw_handles` has checked that the function exists.
         unsafe {
             if let Some(set) = (*this.as_ptr()).set_address {
                 set(this.as_ptr(), address, target, key);
@@ -70,14 +68,14 @@ type CreatePair =
     unsafe extern "C" fn(*mut ibv_context, *mut ibv_qp_init_attr_ex, *mut Attributes) -> *mut ibv_qp;
 type SettersOf = unsafe extern "C" fn(*mut ibv_qp_ex) -> *mut Setters;
 
-/// The functions that are used.
+/// The resolved libmlx5 functions.
 pub(super) struct Mlx5 {
     is_supported: IsSupported,
     create_pair: CreatePair,
     setters_of: SettersOf,
 }
 
-/// A queue pair of the device, in its three shapes. Whoever has it destroys it.
+/// The three handles of one queue pair. The holder must destroy it.
 pub(super) struct RawQueuePair {
     pub(super) pair: NonNull<ibv_qp>,
     pub(super) extended: NonNull<ibv_qp_ex>,
@@ -96,7 +94,7 @@ pub(super) enum Mlx5Error {
 }
 
 impl Mlx5 {
-    /// The library, if the device is one of its; else the reason, in one line.
+    /// Returns the library if it supports the device. The error is a one-line reason.
     pub(super) fn for_device(context: Context) -> Result<&'static Self, Mlx5Error> {
         static LOADED: OnceLock<Result<Mlx5, Mlx5Error>> = OnceLock::new();
         let found = LOADED.get_or_init(Self::load).as_ref().map_err(Clone::clone)?;
@@ -106,11 +104,11 @@ impl Mlx5 {
     }
 
     fn load() -> Result<Self, Mlx5Error> {
-        // SAFETY: a name that ends with a zero. The library stays loaded.
+        // SAFETY: the name is NUL-terminated. The library is never unloaded.
         let library = unsafe { libc::dlopen(LIBRARY.as_ptr(), libc::RTLD_NOW) };
         let library = NonNull::new(library).ok_or(Mlx5Error::NoLibrary)?;
         let function = |name: &CStr| {
-            // SAFETY: a loaded library, and a name that ends with a zero.
+            // SAFETY: the library is loaded, and the name is NUL-terminated.
             let found = NonNull::new(unsafe { libc::dlsym(library.as_ptr(), name.as_ptr()) });
             found.ok_or_else(|| Mlx5Error::MissingSymbol(name.to_string_lossy().into_owned()))
         };
@@ -127,7 +125,7 @@ impl Mlx5 {
         })
     }
 
-    /// A DC initiator for READs and WRITEs, so many at once, in the state RESET.
+    /// Creates a DC initiator in the RESET state, for up to `requests` outstanding READs and WRITEs.
     pub(super) fn create(
         &self,
         context: Context,
@@ -155,7 +153,7 @@ impl Mlx5 {
         // SAFETY: an open context of a device of this library; the domain and the queue are the device's, and alive.
         let pair = unsafe { (self.create_pair)(context.0.as_ptr(), &raw mut attributes, &raw mut dynamic) };
         let pair = NonNull::new(pair).ok_or_else(io::Error::last_os_error)?;
-        // SAFETY: made above; nobody else has it.
+        // SAFETY: the queue pair was just created, and has no other owner.
         unsafe {
             self.raw_handles(pair).ok_or_else(|| {
                 ibv_destroy_qp(pair.as_ptr());
@@ -165,9 +163,9 @@ impl Mlx5 {
     }
 
     /// # Safety
-    /// A live queue pair of this library's.
+    /// `pair` must be a live queue pair created by this library.
     unsafe fn raw_handles(&self, pair: NonNull<ibv_qp>) -> Option<RawQueuePair> {
-        // SAFETY: as the caller promises; both structures live with the queue pair.
+        // SAFETY: guaranteed by the caller; both structures live as long as the queue pair.
         unsafe {
             let extended = NonNull::new(ibv_qp_to_qp_ex(pair.as_ptr()))?;
             let setters = NonNull::new((self.setters_of)(extended.as_ptr()))?;
@@ -181,7 +179,7 @@ mod tests {
     use super::*;
     use std::mem::offset_of;
 
-    /// As a compiler of C lays out the structures of `mlx5dv.h`.
+    /// Compares with the C layout of the structures in `mlx5dv.h`.
     #[test]
     fn struct_layout_matches_libmlx5() {
         assert_eq!(size_of::<Attributes>(), 40);

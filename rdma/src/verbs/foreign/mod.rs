@@ -1,12 +1,8 @@
-//! What `crate::foreign` promises, on a device.
+//! Implementation of `crate::foreign` on an RDMA device.
 //!
-//! A domain is one device, one protection domain and one pool, which is registered there for our own operations only. Each queue pair has a
-//! completion queue of its own, so that none can starve another; they ring one channel, which a task waits on ([`link`] handles what
-//! comes). [`port`] says which GID a queue pair speaks from, [`pair`] brings it up. Dynamically connected targets are reached by queue pairs that are
-//! lent ([`initiator_pool`]), where the device is one of mlx5 ([`mlx5`]).
+//! A domain consists of one device, one protection domain and one pool, which is registered for local access only. Each queue pair has its own completion queue, so that none can starve another. All signal one completion channel, which a task waits on ([`link`] handles the completions). [`port`] selects a queue pair's source GID, and [`pair`] brings the queue pair up. On mlx5 devices ([`mlx5`]), dynamically connected targets are reached through leased queue pairs ([`initiator_pool`]).
 //!
-//! Invariant: whatever the device could still touch is alive: a queue pair goes before what its operations hold, and before its
-//! completion queue and its protection domain. What cannot be taken from the device is leaked rather than freed.
+//! Invariant: everything that the device can still access stays alive. A queue pair is destroyed before the memory of its operations, its completion queue and its protection domain. Resources that the device fails to release are leaked rather than freed.
 
 mod address;
 mod initiator;
@@ -48,11 +44,11 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 use transport::Transport;
 
-/// One device with a pool, for queue pairs that are connected manually. Clones share it.
+/// A device and its memory pool, for manually connected queue pairs. Clones share the same domain.
 #[derive(Clone)]
 pub struct ForeignDomain(Arc<Shared>);
 
-/// Fields that hold what was made of others come first.
+/// Fields are in drop order: each resource precedes those it depends on.
 pub(super) struct Shared {
     initiators: Arc<InitiatorPool>,
     context: OpenDevice,
@@ -63,7 +59,7 @@ pub(super) struct Shared {
     next: AtomicUsize,
     task: Mutex<Option<JoinHandle<()>>>,
     channel: Arc<CompletionChannel>,
-    /// Sends are executed by the thread that posts them.
+    /// Whether this is a software device, which executes sends on the posting thread.
     is_software: bool,
     operation_timeout: Duration,
     pool: Pool,
@@ -81,7 +77,7 @@ impl ForeignDomain {
                 .map_err(|source| OpenError::Memory { bytes, source })?;
         let domain = Arc::new(ProtectionDomain::allocate(&context).map_err(failed)?);
         let memory = pool.mapping().base().as_ptr();
-        // SAFETY: the pool's mapping outlives the region by the order of the fields.
+        // SAFETY: the field order ensures that the pool's mapping outlives the region.
         let region = unsafe {
             Region::register_pool(&domain, memory, pool.capacity_bytes(), ADDRESS_BASE, Access::Local)
         };
@@ -109,17 +105,16 @@ impl ForeignDomain {
         })))
     }
 
-    /// Its memory.
     pub fn pool(&self) -> &Pool {
         &self.0.pool
     }
 
-    /// Whether its device was taken away: nothing works any more, and another domain may.
+    /// Returns whether the device has been removed. If so, this domain is unusable, but a new one may work.
     pub fn is_gone(&self) -> bool {
         self.0.context.attributes().is_err()
     }
 
-    /// A queue pair that is not connected yet, of an end that speaks to a GID like `peer`'s where that is known. Needs a runtime.
+    /// Creates an unconnected queue pair. If `peer` is known, the source GID is chosen to match its address family. Requires a tokio runtime.
     pub fn queue_pair(&self, access: Admits, peer: Option<&[u8; 16]>) -> Result<ForeignPair, ForeignError> {
         let shared = &self.0;
         shared.ensure_task().map_err(ForeignError::Device)?;
@@ -144,8 +139,7 @@ impl ForeignDomain {
         create().map_err(ForeignError::Device)
     }
 
-    /// A queue pair that reaches this target, for one transfer: it is connected, admits nothing, and carries no immediate data. Waits for a place as
-    /// long as an operation may take.
+    /// Returns a queue pair to `target` for one transfer. It is already connected, allows no remote access and carries no immediate data. Waits up to the operation timeout for a free initiator.
     pub async fn reach(&self, target: &DynamicTarget) -> Result<ForeignPair, ForeignError> {
         let (shared, target) = (self.0.clone(), *target);
         shared.ensure_task().map_err(ForeignError::Device)?;
@@ -153,7 +147,7 @@ impl ForeignDomain {
             timeout(shared.operation_timeout, shared.initiators.permits.clone().acquire_owned()).await;
         let permit = permit.ok().and_then(Result::ok);
         let permit = permit.ok_or_else(|| ForeignError::Device(io::ErrorKind::TimedOut.into()))?;
-        // The kernel may have to ask the network where the target is.
+        // May block while the kernel resolves the target's address.
         let reached = tokio::task::spawn_blocking(move || {
             let gid = shared.port.gid_for(target.gid.as_ref()).ok_or(ForeignError::State)?;
             let attributes = address_attributes(&target, &shared.port, gid);
@@ -174,10 +168,10 @@ impl fmt::Debug for ForeignDomain {
     }
 }
 
-/// The device that the address leads to, or the first that serves.
+/// Returns the device that has the configured address or, if none is configured, the first with an active port.
 fn find_device(config: &ForeignConfig) -> io::Result<(OpenDevice, Port)> {
     let class = (config.tunables.traffic_class, config.tunables.service_level);
-    // They stay open meanwhile.
+    // Keeps the devices open during the search.
     let all = OpenDevice::all()?;
     let Some(address) = config.address else {
         for context in all {
@@ -197,18 +191,18 @@ fn find_device(config: &ForeignConfig) -> io::Result<(OpenDevice, Port)> {
 }
 
 impl Shared {
-    /// Starts the task that handles completions, again if the runtime that ran it has ended.
+    /// Starts the completion task, or restarts it if its runtime has shut down.
     fn ensure_task(self: &Arc<Self>) -> io::Result<()> {
         let mut task = self.task.lock();
         if task.as_ref().is_none_or(JoinHandle::is_finished) {
-            // SAFETY: the descriptor is open for as long as the channel, which the result owns a share of.
+            // SAFETY: the descriptor stays open as long as the channel, to which the result holds a reference.
             let channel = unsafe { AsyncFd::register(ReadableChannel(self.channel.clone()))? };
             *task = Some(tokio::spawn(run(Arc::downgrade(self), channel)));
         }
         Ok(())
     }
 
-    /// A link whose completions come by this number.
+    /// Registers a link for the completion events tagged with `number`.
     fn add_link(
         self: &Arc<Self>,
         number: usize,
@@ -258,7 +252,7 @@ async fn run(shared: Weak<Shared>, channel: AsyncFd<ReadableChannel>) {
     }
 }
 
-/// The last handle of a queue pair ends it.
+/// Closes the queue pair when its last handle is dropped.
 struct Owner(Arc<Link>);
 
 impl Drop for Owner {
@@ -267,7 +261,7 @@ impl Drop for Owner {
     }
 }
 
-/// One queue pair, connected manually. Clones share it; it ends with the last of them.
+/// A manually connected queue pair. Clones share it, and dropping the last one closes it.
 #[derive(Clone)]
 pub struct ForeignPair(Arc<Owner>);
 
@@ -276,20 +270,20 @@ impl ForeignPair {
         &self.0.0
     }
 
-    /// This end, for the other to connect to.
+    /// Returns the local address, for the peer to connect to.
     pub fn local(&self) -> PairAddress {
         self.link().local()
     }
 
-    /// Connects it, once. The other end need not be ready yet: what is sent too early is sent again.
+    /// Connects the queue pair; may be called only once. The peer need not be ready yet, since early packets are retransmitted.
     pub async fn connect(&self, peer: PairAddress) -> Result<(), ForeignError> {
         let link = self.link().clone();
-        // The kernel may have to ask the network where the other end is.
+        // May block while the kernel resolves the peer's address.
         let connected = tokio::task::spawn_blocking(move || link.connect(&peer));
         connected.await.map_err(|_| ForeignError::State)?
     }
 
-    /// Posts a READ of so many bytes from the other end's memory to the beginning of a buffer.
+    /// Posts a READ of `bytes` bytes from the peer's memory into the start of a buffer.
     pub async fn post_read(
         &self,
         into: Buffer,
@@ -301,7 +295,7 @@ impl ForeignPair {
         Ok(ForeignCompletion { outcome, pair: self.clone() })
     }
 
-    /// Posts a WRITE into the other end's memory, which also tells it `immediate` if there is one.
+    /// Posts a WRITE to the peer's memory, with optional immediate data.
     pub async fn post_write(
         &self,
         source: Frozen,
@@ -314,17 +308,17 @@ impl ForeignPair {
         Ok(ForeignCompletion { outcome, pair: self.clone() })
     }
 
-    /// Readies one receive: one WRITE of the other end with immediate data can arrive.
+    /// Posts a receive for one incoming WRITE with immediate data.
     pub fn post_receive(&self) -> Result<(), OperationError> {
         self.link().post_receive()
     }
 
-    /// The next WRITE with immediate data that has arrived.
+    /// Waits for the next incoming WRITE with immediate data.
     pub async fn arrival(&self) -> Result<Arrival, OperationError> {
         self.link().arrival().await
     }
 
-    /// Lets the other end write to exactly these bytes, until the result ends. Of a queue pair that admits writes.
+    /// Lets the peer write to exactly this buffer until the result is ended or dropped. The queue pair must allow remote writes.
     pub fn expose_to_write(&self, memory: Buffer) -> Result<Exposed<Buffer>, ForeignError> {
         let (offset, bytes) = (memory.pool_offset(), memory.len());
         if !self.link().pool().owns(&memory) {
@@ -333,7 +327,7 @@ impl ForeignPair {
         self.expose(memory, offset, bytes, Access::RemoteWrite)
     }
 
-    /// Lets the other end read exactly these bytes, until the result ends. Of a queue pair that admits everything.
+    /// Lets the peer read exactly this buffer until the result is ended or dropped. The queue pair must allow remote reads and writes.
     pub fn expose_to_read(&self, memory: Frozen) -> Result<Exposed<Frozen>, ForeignError> {
         let (offset, bytes) = (memory.pool_offset(), memory.len());
         if !self.link().pool().owns_frozen(&memory) {
@@ -355,12 +349,12 @@ impl ForeignPair {
         Ok(Exposed { region: Some(region), memory: Some(memory), place: remote_address, pair: self.clone() })
     }
 
-    /// Whether nothing can be moved over it any more.
+    /// Returns whether the queue pair can no longer transfer data.
     pub fn is_broken(&self) -> bool {
         self.link().is_broken()
     }
 
-    /// Ends it: what is outstanding is flushed. When it returns, nothing is moved any more.
+    /// Closes the queue pair and flushes outstanding operations. No data is transferred after this returns.
     pub fn close(&self) {
         self.link().fail(None, OperationError::Flushed);
     }
@@ -372,9 +366,9 @@ impl fmt::Debug for ForeignPair {
     }
 }
 
-/// Memory that one other end may reach, as long as this lives.
+/// Memory that one peer may access for the lifetime of this value.
 pub struct Exposed<M> {
-    /// Goes before the memory does.
+    /// Must be deregistered before the memory is dropped.
     region: Option<Region>,
     memory: Option<M>,
     place: RemoteAddress,
@@ -382,13 +376,12 @@ pub struct Exposed<M> {
 }
 
 impl<M> Exposed<M> {
-    /// Where it is, for the other end.
+    /// Returns the address and key with which the peer accesses the memory.
     pub fn place(&self) -> RemoteAddress {
         self.place
     }
 
-    /// Takes the memory back. When it returns, the other end can neither read nor write it; `None` when the device did not let go of it,
-    /// which costs the connection, and the memory.
+    /// Revokes the peer's access and returns the memory. Returns `None` if the device fails to deregister it, in which case the connection is closed and the memory leaked.
     pub fn end(mut self) -> Option<M> {
         if self.deregister() { self.memory.take() } else { None }
     }
@@ -421,15 +414,14 @@ impl<M> fmt::Debug for Exposed<M> {
     }
 }
 
-/// What becomes of a posted operation. Dropping it stops nothing.
+/// The pending result of a posted operation. Dropping it does not cancel the operation.
 pub struct ForeignCompletion<T> {
     outcome: tokio::sync::oneshot::Receiver<Result<T, OperationError>>,
     pair: ForeignPair,
 }
 
 impl<T> ForeignCompletion<T> {
-    /// Waits until the device says that it is done, which it says once. An operation that takes too long ends its queue pair. After an error
-    /// nothing is moved by it any more.
+    /// Waits for the operation's completion, which is returned only once. A timeout closes the queue pair. After an error, the operation transfers no more data.
     pub async fn done(&mut self) -> Result<T, OperationError> {
         if self.outcome.is_terminated() {
             return Err(OperationError::Flushed);

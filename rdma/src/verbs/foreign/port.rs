@@ -1,8 +1,6 @@
-//! The port of a device, and which of its GIDs a queue pair speaks from.
+//! Device ports, and selection of a queue pair's source GID.
 //!
-//! RoCE wants both ends to use one family of addresses and one version, and the other end's GID tells only the family. Addresses of
-//! IPv4 and global ones of IPv6 go by RoCE v2, as all clients that are known do; a link-local one goes by the port's first link-local
-//! GID, of RoCE v1 where there is one, since that is what stands at index 0, which test clients of hipObject use.
+//! RoCE requires both ends to use the same address family and RoCE version, but the peer's GID reveals only the family. IPv4 and global IPv6 addresses use RoCE v2, like all known clients. Link-local addresses use the port's first link-local GID, preferring RoCE v1, since that is the GID at index 0, which hipObject's test clients use.
 
 use super::super::context::Context;
 use super::super::device::SYSFS;
@@ -13,7 +11,7 @@ use std::mem::zeroed;
 use std::net::IpAddr;
 use std::path::Path;
 
-/// GIDs of a port that are looked at.
+/// Maximum number of GID table entries scanned per port.
 const GIDS_MAX: i32 = 256;
 /// `IBV_LINK_LAYER_ETHERNET`.
 const ETHERNET: u8 = 2;
@@ -23,18 +21,18 @@ const ETHERNET: u8 = 2;
 pub(super) struct Port {
     pub(super) number: u8,
     pub(super) lid: u16,
-    /// Else InfiniBand.
+    /// False for InfiniBand.
     pub(super) is_ethernet: bool,
-    /// As verbs count it.
+    /// The active MTU, as the verbs enum value rather than in bytes.
     pub(super) mtu: ibv_mtu::Type,
-    /// Traffic class and service level of what is sent.
+    /// Traffic class and service level of outgoing packets.
     pub(super) class: (u8, u8),
     gids: Vec<Gid>,
-    /// Which GID, unless the other end's family wants another.
+    /// The source GID to use, unless the peer's address family requires another.
     preferred_gid: Option<[u8; 16]>,
 }
 
-/// An entry of a port's table.
+/// An entry of a port's GID table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Gid {
     pub(super) index: u8,
@@ -53,7 +51,7 @@ impl Port {
         Ok(None)
     }
 
-    /// This port, which an address leads to, if it is active. On Ethernet the address is among its GIDs.
+    /// Returns port `number` if it is active. On Ethernet, `address` is one of its GIDs.
     pub(super) fn active(
         context: Context,
         number: u8,
@@ -74,7 +72,7 @@ impl Port {
         Self { number: 1, lid: 0, is_ethernet, mtu, class, gids, preferred_gid: None }
     }
 
-    /// The GID to speak to another from; `None` says nothing of the other yet.
+    /// Selects the source GID for `peer`, which is `None` if the peer is not known yet.
     pub(super) fn gid_for(&self, peer: Option<&[u8; 16]>) -> Option<Gid> {
         choose(&self.gids, self.preferred_gid.as_ref(), peer.filter(|gid| **gid != [0; 16]))
     }
@@ -120,7 +118,6 @@ impl Family {
     }
 }
 
-/// An address as a GID.
 fn address_to_gid(address: IpAddr) -> [u8; 16] {
     match address {
         IpAddr::V4(address) => address.to_ipv6_mapped().octets(),
@@ -129,9 +126,9 @@ fn address_to_gid(address: IpAddr) -> [u8; 16] {
 }
 
 fn attributes(context: Context, port: u8) -> io::Result<ibv_port_attr> {
-    // SAFETY: a plain structure of numbers.
+    // SAFETY: a plain struct of integers.
     let mut attributes = unsafe { zeroed::<ibv_port_attr>() };
-    // SAFETY: an open context. The function fills in the beginning of the structure, which is its older form; C's header calls it so.
+    // SAFETY: an open context. The function fills in only a prefix of the struct (its legacy layout); the C header calls it the same way.
     check(unsafe { ibv_query_port(context.0.as_ptr(), port, (&raw mut attributes).cast()) })?;
     Ok(attributes)
 }
@@ -141,13 +138,13 @@ fn gid_table(context: Context, port: u8, entries: i32) -> Vec<Gid> {
     let mut found = Vec::new();
     for index in 0..entries.min(GIDS_MAX) {
         let mut gid = ibv_gid { raw: [0; 16] };
-        // SAFETY: an open context, and a place for one GID.
+        // SAFETY: an open context, and space for one GID.
         if check(unsafe { ibv_query_gid(context.0.as_ptr(), port, index, &raw mut gid) }).is_err() {
             continue;
         }
         // SAFETY: every member is plain bytes.
         let bytes = unsafe { gid.raw };
-        // An entry that is free reads as zeros.
+        // Unused entries read as zeros.
         let Ok(index) = u8::try_from(index) else { break };
         if bytes.iter().any(|byte| *byte != 0) {
             let kind = std::fs::read_to_string(dir.join(index.to_string())).unwrap_or_default();

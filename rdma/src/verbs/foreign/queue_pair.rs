@@ -1,9 +1,8 @@
-//! A queue pair of the device that is brought up without connection management: INIT, ready to receive, ready to send, and the error state.
+//! A queue pair that is moved through its states (INIT, RTR, RTS, error) without the connection manager.
 //!
-//! Its numbers are what the public clients use (`max_rd_atomic` 1 each way: they allow no more). Both ends take the active MTU of their
-//! ports for the path's, as those clients do. Tries are finite, since Soft-RoCE takes 7 for infinity.
+//! Its parameters match those of the public clients, which allow a `max_rd_atomic` of at most 1 in each direction. As in those clients, each end uses its port's active MTU as the path MTU. Retry counts are finite: Soft-RoCE treats 7 as infinite.
 //!
-//! Invariant: the queue pair is destroyed once, when nobody posts to it (`RwLock`), and before its queue and its domain.
+//! Invariant: the queue pair is destroyed once, while no thread is posting to it (`RwLock`), and before its completion queue and protection domain.
 
 use super::super::cm::{RETRIES, RNR_RETRIES, ack_timeout};
 use super::super::ffi::{CompletionQueue, ProtectionDomain};
@@ -20,36 +19,35 @@ use std::io;
 use std::mem::zeroed;
 use std::ptr::{NonNull, null_mut};
 
-/// Operations that are outstanding at most.
+/// Maximum number of outstanding operations.
 pub(super) const SENDS_MAX: u32 = 16;
-/// Receives that are outstanding at most.
+/// Maximum number of outstanding receives.
 pub(super) const RECEIVES_MAX: u32 = 4;
-/// After a receiver that is not ready, the other end waits 0.64 ms.
+/// Makes the peer wait 0.64 ms after a receiver-not-ready NAK.
 const RNR_TIMER: u8 = 12;
 const HOP_LIMIT: u8 = 64;
 
 struct Handle(NonNull<ibv_qp>);
 
-// SAFETY: libibverbs may be called from every thread.
+// SAFETY: libibverbs is thread-safe.
 unsafe impl Send for Handle {}
 // SAFETY: as above.
 unsafe impl Sync for Handle {}
 
-/// The queue pair, until it is destroyed.
 pub(super) struct ManualQueuePair {
     handle: RwLock<Option<Handle>>,
     number: u32,
 }
 
 impl ManualQueuePair {
-    /// In the state INIT: receives can be posted.
+    /// Creates a queue pair in the INIT state, in which receives can be posted.
     pub(super) fn create(
         domain: &ProtectionDomain,
         queue: &CompletionQueue,
         port: &Port,
         admits: Admits,
     ) -> io::Result<Self> {
-        // SAFETY: a plain structure of numbers and pointers; zero is a valid value of each.
+        // SAFETY: a plain struct of integers and pointers, for which all zeros is valid.
         let mut attributes = unsafe { zeroed::<ibv_qp_init_attr>() };
         attributes.send_cq = queue.as_ptr();
         attributes.recv_cq = queue.as_ptr();
@@ -58,13 +56,13 @@ impl ManualQueuePair {
         attributes.cap.max_send_sge = 1;
         attributes.cap.max_recv_sge = 1;
         attributes.qp_type = ibv_qp_type::IBV_QPT_RC;
-        // SAFETY: a live domain and a live queue of its device.
+        // SAFETY: the domain and the completion queue are live, and belong to the same device.
         let pair = unsafe { ibv_create_qp(domain.as_ptr(), &raw mut attributes) };
         let pair = NonNull::new(pair).ok_or_else(io::Error::last_os_error)?;
         // SAFETY: a live queue pair, whose number never changes.
         let number = unsafe { (*pair.as_ptr()).qp_num };
         let this = Self { handle: RwLock::new(Some(Handle(pair))), number };
-        // SAFETY: a plain structure of numbers; zero is a valid value of each.
+        // SAFETY: a plain struct of integers, for which all zeros is valid.
         let mut attributes = unsafe { zeroed::<ibv_qp_attr>() };
         attributes.qp_state = state::IBV_QPS_INIT;
         attributes.port_num = port.number;
@@ -83,9 +81,9 @@ impl ManualQueuePair {
         self.number
     }
 
-    /// Ready to receive from, and to send to, one other end. May wait for the network to say where that is.
+    /// Connects to `peer` by moving to RTR and then RTS. May block on address resolution.
     pub(super) fn connect(&self, port: &Port, gid: Gid, psn: u32, peer: &PairAddress) -> io::Result<()> {
-        // SAFETY: a plain structure of numbers; zero is a valid value of each.
+        // SAFETY: a plain struct of integers, for which all zeros is valid.
         let mut attributes = unsafe { zeroed::<ibv_qp_attr>() };
         attributes.qp_state = state::IBV_QPS_RTR;
         attributes.path_mtu = port.mtu;
@@ -132,7 +130,7 @@ impl ManualQueuePair {
         check(unsafe { ibv_modify_qp(handle.0.as_ptr(), attributes, fields.0 as i32) })
     }
 
-    /// Posts one request. What it names stays the pending operation's until its completion.
+    /// Posts one work request. The pending operation must own the referenced memory until completion.
     pub(super) fn post(&self, request: WorkRequest) -> io::Result<()> {
         let handle = self.handle.read();
         let handle = handle.as_ref().ok_or(io::ErrorKind::NotConnected)?;
@@ -152,13 +150,13 @@ impl ManualQueuePair {
         check(unsafe { ibv_post_recv(handle.0.as_ptr(), &raw mut request, &raw mut bad) })
     }
 
-    /// When it returns true, nothing is moved for it any more, in either direction. A second time does nothing.
+    /// Destroys the queue pair; idempotent. If this returns true, no more data is transferred in either direction.
     pub(super) fn destroy(&self) -> bool {
         if let Some(handle) = self.handle.read().as_ref() {
-            // SAFETY: a live queue pair. What is being posted ends sooner in the error state.
+            // SAFETY: a live queue pair. The error state makes concurrent posts finish sooner.
             unsafe { enter_error(handle.0) };
         }
-        // Held until it is done: who comes second must not return before.
+        // Held throughout, so that a concurrent caller cannot return before the queue pair is destroyed.
         let mut guard = self.handle.write();
         let Some(handle) = guard.take() else { return true };
         // SAFETY: a live queue pair, destroyed only here.

@@ -1,4 +1,4 @@
-//! What moves the bytes of a link: a queue pair of its own that is connected once, or one that is lent to it and reaches a target by itself.
+//! A link's transport: its own RC queue pair, which is connected once, or a leased DC initiator, which reaches its target on demand.
 
 use super::super::ffi::CompletionQueue;
 use super::super::queue_pair::WorkRequest;
@@ -9,7 +9,7 @@ use crate::foreign::PairAddress;
 use std::io;
 
 pub(super) enum Transport {
-    /// Before its queue.
+    /// The queue pair comes first, since it must be dropped before its queue.
     Rc(ManualQueuePair, CompletionQueue),
     Dc(InitiatorLease),
 }
@@ -29,12 +29,12 @@ impl Transport {
         }
     }
 
-    /// Whether it needs no other end to be connected to.
+    /// Returns whether the transport is usable without `connect`.
     pub(super) fn is_connected(&self) -> bool {
         matches!(self, Self::Dc(_))
     }
 
-    /// May wait for the network to say where the other end is.
+    /// May block on address resolution.
     pub(super) fn connect(&self, port: &Port, gid: Gid, psn: u32, peer: &PairAddress) -> io::Result<()> {
         match self {
             Self::Rc(pair, _) => pair.connect(port, gid, psn, peer),
@@ -42,7 +42,7 @@ impl Transport {
         }
     }
 
-    /// Posts one request. What it names stays the pending operation's until its completion.
+    /// Posts one request. The pending operation owns its memory until it completes.
     pub(super) fn post(&self, request: WorkRequest) -> io::Result<()> {
         match self {
             Self::Rc(pair, _) => pair.post(request),
@@ -58,8 +58,7 @@ impl Transport {
         }
     }
 
-    /// Ends it. When it returns true, nothing is moved for this link any more, in either direction. `is_idle`: nothing was outstanding, and nothing
-    /// has failed.
+    /// Stops the transport. If this returns true, no more data moves for the link in either direction. `is_idle` means that nothing was outstanding and nothing has failed.
     pub(super) fn end(&self, is_idle: bool) -> bool {
         match self {
             Self::Rc(pair, _) => pair.destroy(),

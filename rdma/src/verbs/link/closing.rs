@@ -1,6 +1,6 @@
-//! What a grant holds of the device, and how that ends: [`window`](super::window) tells why so.
+//! The device resources of a grant, and their release. See [`window`](super::window) for the rationale.
 //!
-//! Invariant: what is to happen when a window is closed happens once, and not before; nobody waits for it with a lock.
+//! Invariant: the revocation callback runs exactly once, and only after the window is closed. No thread waits for it while holding a lock.
 
 use super::VerbsLink;
 use crate::engine::guard::{OnRevoked, Permission};
@@ -14,30 +14,30 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tenfour_types::Scaled;
 
-/// A binding that is not settled after so long costs the connection.
+/// The connection fails if a binding does not complete within this time.
 const BIND_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What a device permits a peer. Dropping it ends the permission before it returns.
+/// A peer's access permission on the device. Dropping it revokes the permission synchronously.
 pub(super) struct WindowGrant {
     pub(super) link: Weak<VerbsLink>,
     pub(super) binding: Option<Arc<WindowBinding>>,
-    /// Registered for this grant alone, where the device needs it; deregistered after the window is gone.
+    /// A registration for this grant alone, if the device needs one. Deregistered after the window is released.
     pub(super) region: Option<Region>,
-    /// What the window is open onto, if the memory is not the pool's; after the window and before the memory.
+    /// The registration that the window is bound to, for memory outside the pool. Dropped after the window and before the memory.
     pub(super) host_registration: Option<Arc<HostRegistration>>,
     pub(super) host: Option<Arc<AdoptedMemory>>,
 }
 
-/// A window that is being closed, and what happens then. Dropping it gives the window back to the device, and then does that.
+/// A window that is being closed, with its revocation callback. Dropping it deallocates the window and then runs the callback.
 pub(super) struct ClosingWindow {
     window: Option<WindowGrant>,
     on_revoked: Option<OnRevoked>,
-    /// What the device is to refuse.
+    /// The key to invalidate.
     pub(super) key: u32,
 }
 
 impl ClosingWindow {
-    /// The device refuses the key: the window is free.
+    /// Returns the window to the free list, once the device has invalidated its key.
     pub(super) fn finish(mut self, link: &VerbsLink) {
         if let Some(mut window) = self.window.take()
             && let Some(free) = window.binding.take().and_then(|binding| binding.take_free())
@@ -68,7 +68,7 @@ impl Permission for WindowGrant {
         let closing =
             ClosingWindow { window: Some(*self), on_revoked: Some(on_revoked), key: key.unwrap_or(0) };
         let Some(link) = link.filter(|_| key.is_some()) else { return drop(closing) };
-        // Behind data on its way it may take longer: then the task that takes completions does the rest.
+        // Behind in-flight data the invalidation may take longer, so leave it to the completion task in that case.
         if link.post_closing(closing).is_none() && link.state.lock().posted_data == 0 {
             link.spin_until(|| is_done.load(Ordering::Acquire), link.soon());
         }
@@ -84,13 +84,13 @@ impl Drop for WindowGrant {
         {
             link.spin_until(|| binding.is_completed(), BIND_TIMEOUT.scaled());
             if !binding.is_completed() {
-                // In the error state a binding is flushed, never executed: from then on the window can go.
+                // In the error state a binding is flushed rather than executed, after which the window can be freed.
                 link.fail(ConnectionError::PeerGone, OperationError::RetryExceeded);
                 link.queue_pair.fail();
                 link.spin_until(|| binding.is_completed(), BIND_TIMEOUT.scaled());
             }
             if !binding.is_completed() {
-                // Somebody may be about to post it: leaked rather than freed under them.
+                // Another thread may be about to post the binding, so leak it rather than risk a use after free.
                 std::mem::forget((
                     binding,
                     self.region.take(),

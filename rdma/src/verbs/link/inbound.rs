@@ -1,10 +1,8 @@
-//! What a peer's operations deliver, and what a failed completion means.
+//! Handling of incoming operations and failed completions.
 //!
-//! A receive is copied out and posted again at once; the credit for it goes back only while the connection's user keeps up, so
-//! that a peer can fill the receive queue and its own credits, and then waits.
+//! A receive is copied out and reposted immediately, but its credit is returned only while the connection's user keeps up. A peer can therefore fill the receive queue and use up its credits, and must then wait.
 //!
-//! The device tells the responder of a refused access only by flushing its receives: a queue pair that is in its error state though
-//! nothing of its own has failed was moved there by a request of the peer.
+//! The device reports a denied access to the responder only by flushing its receives. So if a queue pair is in the error state although no local operation failed, a request from the peer caused it.
 
 use super::state::{Phase, State};
 use super::{RECEIVE_FLAG, VerbsLink};
@@ -17,14 +15,12 @@ use bytes::Bytes;
 use rdma_sys::{ibv_wc, ibv_wc_opcode as opcode, ibv_wc_status as status};
 use std::io;
 
-/// Receives that messages and immediates may consume; the peer's first credits.
+/// Number of receives available to messages and immediates, and so the peer's initial credits.
 pub(in crate::verbs) const DATA_RECEIVES: u32 = 64;
-/// Consumed receives are given back at the latest after so many. The receives beyond `DATA_RECEIVES` bear what a peer can say
-/// without credits: `DATA_RECEIVES / CREDITS_EVERY` times credits, and its last word.
+/// Credits are returned after at most this many receives have been consumed. The receives beyond `DATA_RECEIVES` cover what a peer may send without credits: `DATA_RECEIVES / CREDIT_BATCH` credit messages, and its `Bye`.
 const CREDIT_BATCH: u32 = 16;
 const _: () = assert!(DATA_RECEIVES / CREDIT_BATCH + 1 < RECEIVE_SLOTS as u32 - DATA_RECEIVES);
 
-/// What a receive brought.
 enum Arrival {
     /// A fragment that is not the last.
     Fragment,
@@ -33,15 +29,14 @@ enum Arrival {
     Nothing,
 }
 
-/// Counts a receive that the peer has used; `None` when it had no credit for it. Receives are posted again at once, so this is what
-/// bounds what a peer can make us keep.
+/// Counts a receive that the peer consumed; returns `None` if the peer had no credit for it. Since receives are reposted immediately, only this check bounds how much a peer can make us buffer.
 fn use_credit(state: &mut State) -> Option<()> {
     state.owed += 1;
     (state.owed <= DATA_RECEIVES).then_some(())
 }
 
 impl VerbsLink {
-    /// Gives the device all receives; before the connection stands.
+    /// Posts all receives. Called before the connection is established.
     pub(in crate::verbs) fn post_receives(&self) -> io::Result<()> {
         let mut state = self.state.lock();
         for slot in 0..RECEIVE_SLOTS {
@@ -62,7 +57,7 @@ impl VerbsLink {
         Ok(())
     }
 
-    /// A receive of this connection has completed.
+    /// Handles the completion of a receive.
     pub(super) fn on_receive_completion(&self, slot: usize, completion: &ibv_wc) {
         if completion.status != status::IBV_WC_SUCCESS {
             self.state.lock().receives -= 1;
@@ -99,7 +94,7 @@ impl VerbsLink {
         }
     }
 
-    /// What is in a slot, and the credits that came along; `None` when the peer broke the protocol.
+    /// Parses a receive slot into its content and piggybacked credits. Returns `None` on a protocol violation.
     fn parse_receive(&self, state: &mut State, slot: usize, completion: &ibv_wc) -> Option<(Arrival, u32)> {
         if completion.opcode == opcode::IBV_WC_RECV_RDMA_WITH_IMM {
             // SAFETY: a completion with immediate data has this member set.
@@ -108,7 +103,7 @@ impl VerbsLink {
             let bytes = completion.byte_len;
             return Some((Arrival::Complete(Received::Immediate { value, bytes }), 0));
         }
-        // SAFETY: the receive has completed, and is posted again after this.
+        // SAFETY: the receive has completed, and is reposted only after this function returns.
         let bytes = unsafe { self.slots.received(slot, completion.byte_len as usize) };
         let (head, payload) = Header::decode(bytes)?;
         let credits = u32::from(head.credits);
@@ -140,7 +135,7 @@ impl VerbsLink {
         Some((arrival, credits))
     }
 
-    /// Tells the peer of receives that are ready again, when they are enough to be worth a SEND and are being used.
+    /// Returns credits to the peer once there are enough to justify a SEND, provided that the receive queue has space.
     pub(super) fn return_credits(&self) {
         if self.state.lock().owed < CREDIT_BATCH {
             return;
@@ -148,12 +143,12 @@ impl VerbsLink {
         if self.pair.receives.has_space() {
             self.queue_credits();
         } else {
-            // The connection's task does it when there is room.
+            // The connection's task returns them when the receive queue has space.
             self.work.notify_one();
         }
     }
 
-    /// Whether credits are due that wait for room in the receive queue.
+    /// Returns whether credits are due but waiting for space in the receive queue.
     pub(super) fn owes_credits(&self) -> bool {
         let state = self.state.lock();
         state.owed >= CREDIT_BATCH && !state.credits_queued
@@ -167,7 +162,7 @@ impl VerbsLink {
         }
     }
 
-    /// The peer did what it may not, and the device has not noticed.
+    /// Fails the connection after a violation by the peer.
     fn reject(&self, error: OperationError) {
         self.fail(ConnectionError::Rejected(error), OperationError::Flushed);
     }
@@ -180,7 +175,7 @@ impl VerbsLink {
         self.work.notify_one();
     }
 
-    /// A send completed with an error; `is_operation` when it belonged to an operation, which is the oldest now.
+    /// Handles a failed send. `is_operation` is true if it belonged to an operation, which is then the oldest outstanding one.
     pub(super) fn operation_failed(&self, outcome: status::Type, is_operation: bool) {
         let error = match outcome {
             status::IBV_WC_WR_FLUSH_ERR => {
@@ -206,7 +201,7 @@ impl VerbsLink {
         self.work.notify_one();
     }
 
-    /// The queue pair is in its error state. If nothing here has failed, a request of the peer was refused.
+    /// Handles a flush: the queue pair is in the error state. If no local operation failed, the device rejected a request from the peer.
     fn on_flushed(&self) {
         self.reject(OperationError::RemoteAccess);
     }

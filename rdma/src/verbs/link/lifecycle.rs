@@ -1,11 +1,8 @@
-//! The lifecycle of a connection: its task waits for events that neither an operation nor a completion reports, and tears it down in
-//! order.
+//! The lifecycle of a connection: its task waits for events that neither operations nor completions report, and performs the teardown.
 //!
-//! The order: the last message and what was posted before it, for a moment; the disconnect, which moves the queue pair to its error
-//! state; the flush of all that the device still has; the windows of grants; the queue pair; then what operations held, and the
-//! id. A flush that does not end is cut short by destroying the queue pair, after which the device touches nothing either.
+//! Teardown order: wait briefly for the `Bye` and the requests posted before it; disconnect, which moves the queue pair to the error state; wait for the device to flush outstanding requests; release the grants' windows; destroy the queue pair; release the operations' memory and the connection manager id. If the flush times out, the queue pair is destroyed anyway, which also stops all device access.
 //!
-//! Invariant: memory of operations is let go only after the queue pair is gone.
+//! Invariant: the memory of operations is released only after the queue pair is destroyed.
 
 use super::VerbsLink;
 use super::state::{ByeState, Phase, PostedKind};
@@ -17,20 +14,20 @@ use std::time::{Duration, Instant};
 use tenfour_types::Scaled;
 use tokio::time::{sleep_until, timeout};
 
-/// The last word, and what was posted before it, get so long to leave.
+/// Timeout for sending the `Bye` and the requests posted before it.
 const BYE_TIMEOUT: Duration = Duration::from_secs(2);
-/// The flush gets so long.
+/// Timeout for flushing the queue pair.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
-/// How often the drain is looked at when nothing tells of it.
+/// Interval at which the drain is polled if no notification arrives.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 impl VerbsLink {
-    /// Starts the connection's task; it ends with the connection.
+    /// Spawns the connection's task, which runs until the connection is torn down.
     pub(in crate::verbs) fn start(self: &Arc<Self>) {
         tokio::spawn(run(self.clone()));
     }
 
-    /// Enters the error state, once. The peer is told, unless it is why; the task does the rest.
+    /// Enters the error state; later calls do nothing. Notifies the peer if possible, and leaves the teardown to the connection's task.
     pub(crate) fn fail(&self, reason: ConnectionError, oldest: OperationError) {
         let Some(held) = self.pair.fail(reason, oldest) else { return };
         let bye = match reason {
@@ -41,7 +38,7 @@ impl VerbsLink {
             ConnectionError::Rejected(error @ OperationError::RemoteOperation) => {
                 Some(Bye::ReceiverError(error))
             }
-            // The queue pair is in its error state, or the peer does not listen.
+            // The queue pair is in the error state, or the peer is no longer listening.
             ConnectionError::PeerClosed
             | ConnectionError::PeerGone
             | ConnectionError::Operation(_)
@@ -52,7 +49,7 @@ impl VerbsLink {
         self.work.notify_one();
     }
 
-    /// A grant was made that expires after so long.
+    /// Wakes the connection's task if a new grant expires before the task's next wakeup.
     pub(crate) fn schedule_expiry(&self, expires: Duration) {
         let is_sooner = Instant::now().checked_add(expires).is_some_and(|at| at < *self.next_wakeup.lock());
         if is_sooner {
@@ -60,7 +57,7 @@ impl VerbsLink {
         }
     }
 
-    /// Connection management says that the peer is gone; completions may know better, and come first.
+    /// Handles a disconnect event from the connection manager. Polls completions first, since they may give a more precise reason.
     fn on_disconnected(&self) {
         self.cq_reservation.queue.poll_all();
         if self.pair.error().is_some() {
@@ -73,14 +70,14 @@ impl VerbsLink {
         }
     }
 
-    /// When the oldest operation has waited long enough for a credit.
+    /// Returns the deadline for the oldest operation to get a credit.
     fn not_ready_deadline(&self) -> Option<Instant> {
         let tunables = &self.pair.tunables;
         let timeout = tunables.receiver_not_ready_timer * (tunables.receiver_not_ready_retries + 1);
         self.state.lock().blocked_since.map(|since| since + timeout)
     }
 
-    /// Fails the connection if it has waited long enough; an operation before it that is still with the device comes first.
+    /// Fails the connection if the wait for a credit has timed out. The wait restarts while an earlier operation is still outstanding on the device.
     fn check_not_ready(&self) {
         if self.not_ready_deadline().is_none_or(|deadline| Instant::now() < deadline) {
             return;
@@ -95,7 +92,7 @@ impl VerbsLink {
         self.fail(ConnectionError::Operation(error), error);
     }
 
-    /// The device lets go of everything.
+    /// Releases all device resources.
     fn destroy(&self) {
         self.queue_pair.fail();
         self.pair.grants.drop_guards();
@@ -103,7 +100,7 @@ impl VerbsLink {
         drop(closing);
         self.queue_pair.destroy();
         self.device.links.remove(self.number);
-        // What it had not flushed is not executed any more.
+        // Work requests that were not flushed can no longer execute.
         let (held, posted) = {
             let mut state = self.state.lock();
             (std::mem::take(&mut state.held), std::mem::take(&mut state.posted))
@@ -121,12 +118,12 @@ async fn run(link: Arc<VerbsLink>) {
     let probe_every = link.pair.tunables.operation_timeout;
     let mut probe_at = Instant::now() + probe_every;
     while link.pair.error().is_none() {
-        // Who only listens would never learn that the peer's machine is gone: nobody is left to disconnect.
+        // Without probes, an end that only receives would never notice that the peer's host died, since no disconnect is sent.
         if Instant::now() >= probe_at {
             link.probe();
             probe_at = Instant::now() + probe_every;
         }
-        // Whatever is granted from here on makes this look again, if it expires before the alarm that is set below.
+        // From here on, a new grant that expires before the alarm set below triggers another iteration.
         *link.next_wakeup.lock() = probe_at;
         let expiry = link.pair.grants.expire_guards();
         link.check_not_ready();
@@ -152,7 +149,7 @@ async fn run(link: Arc<VerbsLink>) {
 }
 
 async fn tear_down(link: &Arc<VerbsLink>) {
-    // Elapsed: the peer does not take it in; it learns from the disconnect.
+    // On timeout, the peer is not receiving; it will see the disconnect instead.
     let _ =
         timeout(BYE_TIMEOUT.scaled(), poll_until(link, || link.state.lock().bye != ByeState::Pending)).await;
     link.state.lock().phase = Phase::Closed;
@@ -166,21 +163,21 @@ async fn tear_down(link: &Arc<VerbsLink>) {
     link.shutdown.set();
 }
 
-/// Until it holds. Looks for completions itself, so that nobody else has to.
+/// Waits until `condition` holds. Polls the completion queue itself, so that it depends on no other task.
 async fn poll_until(link: &VerbsLink, condition: impl Fn() -> bool) {
     loop {
         link.cq_reservation.queue.poll_all();
         if condition() {
             return;
         }
-        // Elapsed: looks again.
+        // On timeout, poll again.
         let _ = timeout(POLL_INTERVAL, link.work.notified()).await;
     }
 }
 
 impl Drop for VerbsLink {
     fn drop(&mut self) {
-        // The runtime ended before the connection's task, or the connection never stood.
+        // Needed if the runtime shut down before the connection's task finished, or the connection was never established.
         self.pair.fail(ConnectionError::Closed, OperationError::Flushed).into_iter().for_each(|held| {
             self.state.lock().held.extend(held);
         });

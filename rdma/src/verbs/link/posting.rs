@@ -1,8 +1,8 @@
-//! Posts what waits to the device: as much as there is room and credit for, in order, by one thread at a time.
+//! Posts queued work requests to the device, in order and from one thread at a time, as far as send queue space and credits allow.
 //!
-//! On a software device the post itself moves the bytes, so that large ones go to a thread that may block.
+//! On a software device the post itself copies the data, so large posts run on a blocking thread.
 //!
-//! Invariant: a work request is entered in `posted` before it is posted.
+//! Invariant: a work request is added to `posted` before it is posted.
 
 use super::state::{Control, Data, Outgoing, Phase, Posted, PostedKind, State};
 use super::{RECEIVE_FLAG, VerbsLink};
@@ -13,13 +13,13 @@ use crate::verbs::queue_pair::{
 use crate::{ConnectionError, OperationError};
 use std::time::Instant;
 
-/// Work requests of one post.
+/// Maximum number of work requests per post.
 const CHAIN_MAX: usize = 16;
-/// A software device gets larger posts from a thread that may block, bytes.
+/// On a software device, posts larger than this run on a blocking thread.
 const BLOCKING_POST_BYTES: usize = 64 << 10;
 
 impl VerbsLink {
-    /// Posts what can be posted, unless another thread is at it.
+    /// Posts as many queued work requests as possible, unless another thread is already posting.
     pub(super) fn pump(&self) {
         {
             let mut state = self.state.lock();
@@ -60,11 +60,11 @@ impl VerbsLink {
     fn post_chain(&self, chain: &[WorkRequest]) {
         let Err(posted) = self.queue_pair.post(chain) else { return };
         {
-            // Nobody else posts: what was not posted is the end of the queue.
+            // No other thread is posting, so the unposted requests are at the tail of `posted`.
             let mut state = self.state.lock();
             for _ in posted..chain.len() {
                 if let Some(entry) = state.posted.pop_back() {
-                    // Kept for the end of the connection, as it was not executed.
+                    // The request was not executed, so a window that it would have closed is kept until teardown.
                     drop(state.retire(entry, false));
                 }
             }
@@ -72,7 +72,7 @@ impl VerbsLink {
         self.fail(ConnectionError::PeerGone, OperationError::RetryExceeded);
     }
 
-    /// Moves what the device has room for from the queues into `posted` and a chain.
+    /// Moves as many queued requests as the device has space for into `posted` and `chain`.
     fn take_chain(&self, state: &mut State, chain: &mut Vec<WorkRequest>) {
         while chain.len() < CHAIN_MAX
             && state.phase != Phase::Closed
@@ -89,7 +89,7 @@ impl VerbsLink {
                     state.credits_queued = false;
                     match self.take_owed_credits(state) {
                         0 => {
-                            // The receive queue may have filled since they were due: the connection's task gives them back when there is room.
+                            // The receive queue may have filled since the credits became due. The connection's task returns them when it has space.
                             self.work.notify_one();
                             continue;
                         }
@@ -110,7 +110,7 @@ impl VerbsLink {
             self.push_request(state, chain, entry, work);
         }
         state.blocked_since = state.blocked_since.filter(|_| state.credits == 0);
-        // Not before all that waits of the above: a message must not arrive before the window that it tells of is open.
+        // Control requests go first: a message must not arrive before the window that it refers to is open.
         while chain.len() < CHAIN_MAX
             && state.control.is_empty()
             && state.phase == Phase::Open
@@ -187,7 +187,7 @@ impl VerbsLink {
         chain.push(WorkRequest { id, signalled, work });
     }
 
-    /// Credits to give back with a SEND that goes now; none while nobody takes what has arrived.
+    /// Takes the credits to piggyback on an outgoing SEND. Returns 0 while the receive queue is full.
     fn take_owed_credits(&self, state: &mut State) -> u16 {
         if !self.pair.receives.has_space() {
             return 0;
@@ -196,7 +196,7 @@ impl VerbsLink {
     }
 
     fn stage(&self, slot: usize, header: Header, payload: &[u8]) -> WorkKind {
-        // SAFETY: the slot was free, and is this request's from here to its completion.
+        // SAFETY: the slot was free, and this request owns it until completion.
         let bytes = unsafe { self.slots.fill(slot, [&header.encode(), payload]) };
         let local = LocalBuffer {
             address: self.slots.address(slot),

@@ -1,6 +1,6 @@
-//! The state of a connection: what waits to be posted, what the device has, credits, and the phase. Kept under one lock.
+//! The state of a connection, under one lock: queued and posted work requests, credits and phase.
 //!
-//! Invariant: `posted` is in the order of posting; `oldest` numbers its first entry.
+//! Invariant: `posted` is in posting order, and `oldest` is the number of its first entry.
 
 use super::closing::ClosingWindow;
 use crate::Remote;
@@ -14,13 +14,12 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Instant;
 
-/// Where a connection stands.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Debug)]
 pub(super) enum Phase {
     Open,
-    /// Only the last word may still be posted.
+    /// Only the `Bye` may still be posted.
     Closing,
-    /// Nothing is posted any more.
+    /// Nothing may be posted.
     Closed,
 }
 
@@ -32,23 +31,23 @@ pub(super) struct State {
     /// The number of the oldest entry of `posted`.
     pub(super) oldest: u64,
     pub(super) posted_data: usize,
-    /// A thread is posting; it takes what is added meanwhile.
+    /// Whether a thread is posting. That thread also posts any requests queued meanwhile.
     pub(super) posting: bool,
     pub(super) free_slots: Vec<usize>,
-    /// Receives of the peer that may be consumed.
+    /// Number of the peer's receives that may still be consumed.
     pub(super) credits: u32,
-    /// Receives of ours that were consumed and that the peer has not been told of.
+    /// Number of consumed local receives whose credits have not been returned to the peer.
     pub(super) owed: u32,
     pub(super) credits_queued: bool,
-    /// Since when the oldest operation has waited for nothing but a credit.
+    /// When the oldest operation became blocked solely on a credit.
     pub(super) blocked_since: Option<Instant>,
-    /// Receives that the device has.
+    /// Number of receives posted to the device.
     pub(super) receives: usize,
     pub(super) assembling: Vec<u8>,
     pub(super) bye: ByeState,
-    /// What failed operations hold until the queue pair is gone.
+    /// Failed operations, whose memory is held until the queue pair is destroyed.
     pub(super) held: Vec<Operation>,
-    /// Windows that the device has not closed before the connection ended.
+    /// Windows that the device did not invalidate before the connection ended.
     pub(super) closing: Vec<ClosingWindow>,
 }
 
@@ -59,10 +58,10 @@ pub(super) enum ByeState {
     Sent,
 }
 
-/// A work request that waits, with the operation that it belongs to.
+/// A queued work request, with the sequence number of its operation.
 pub(super) struct Outgoing {
     pub(super) sequence: u64,
-    /// The last of its chain.
+    /// Set on the last request of a chain.
     pub(super) signalled: bool,
     pub(super) data: Data,
 }
@@ -81,13 +80,13 @@ pub(super) enum Control {
     Bye(Bye),
 }
 
-/// A work request that the device has.
+/// A work request that is outstanding on the device.
 pub(super) struct Posted {
-    /// Operations up to this one are complete when it is.
+    /// Its completion completes all operations up to this sequence number.
     pub(super) through: u64,
     pub(super) sequence: u64,
     pub(super) slot: Option<usize>,
-    /// The device tells when it has completed, and with it all before.
+    /// Whether the device reports its completion, which also covers all earlier requests.
     pub(super) signalled: bool,
     pub(super) kind: PostedKind,
 }
@@ -124,12 +123,12 @@ impl State {
         }
     }
 
-    /// Nothing of ours is with the device.
+    /// Returns whether no sends or receives are outstanding on the device.
     pub(super) fn is_drained(&self) -> bool {
         self.posted.is_empty() && self.receives == 0 && !self.posting
     }
 
-    /// Whether the device will tell what became of an operation. Of those behind the last signalled request it tells nothing.
+    /// Returns whether the device will still report an operation's completion. Requests after the last signalled one get no report.
     pub(super) fn awaits_operation(&self) -> bool {
         let mut reported = self.posted.iter().rev().skip_while(|entry| !entry.signalled);
         reported.any(|entry| matches!(entry.kind, PostedKind::Data))
@@ -137,8 +136,7 @@ impl State {
 }
 
 impl State {
-    /// Gives back what a work request held that the device has no longer. A window that it has closed is the caller's to finish, without the
-    /// lock.
+    /// Releases the resources of a work request that is no longer on the device. Returns the window it closed, if any, which the caller must finish without holding the lock.
     pub(super) fn retire(&mut self, entry: Posted, is_executed: bool) -> Option<ClosingWindow> {
         self.free_slots.extend(entry.slot);
         match entry.kind {
@@ -152,11 +150,11 @@ impl State {
         None
     }
 
-    /// Windows that nobody will close any more.
+    /// Takes the windows that the device will no longer invalidate.
     pub(super) fn take_unclosed_windows(&mut self) -> Vec<ClosingWindow> {
         let waiting = std::mem::take(&mut self.control).into_iter().filter_map(|control| match control {
             Control::Unbind(closing) => Some(closing),
-            // The device never had it: nobody is to wait for it.
+            // The binding was never posted, so release its waiters.
             Control::Bind(binding) => {
                 binding.mark_completed();
                 None

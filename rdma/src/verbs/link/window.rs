@@ -1,16 +1,10 @@
-//! Grants on a device: a memory window of type 2, opened onto exactly the range, for one queue pair, with one right.
+//! Grants on a device: a type 2 memory window bound to exactly one range, one queue pair and one access right.
 //!
-//! A window is opened by a work request of the connection itself, so that a message posted later cannot arrive before it;
-//! whoever tells a peer of a grant by other means gives it a moment. It is closed by another (`IBV_WR_LOCAL_INV`): when that has completed,
-//! no access is in progress or succeeds any more, and the window serves the next grant of the connection. To allocate and to free a window are
-//! commands of the firmware on a card (`mlx5_alloc_mw` and `mlx5_dealloc_mw` in rdma-core's `providers/mlx5/verbs.c` go by the kernel), which
-//! takes longer than a small transfer: they belong to the beginning and the end of a connection.
+//! A window is bound by a work request on the connection itself, so a message posted later cannot overtake it. For grants announced by other means, the caller waits briefly for the binding. Another work request (`IBV_WR_LOCAL_INV`) closes the window. Once that completes, no access is in progress or can succeed, and the window is reused for the connection's next grant. On hardware, allocating and freeing a window are firmware commands (`mlx5_alloc_mw` and `mlx5_dealloc_mw` in rdma-core's `providers/mlx5/verbs.c` call the kernel) that take longer than a small transfer, so they belong in connection setup and teardown.
 //!
-//! Over a connection that has ended no work request is executed. There a window is closed by giving it back to the device, which waits until no
-//! access is in progress.
+//! A closed connection executes no work requests. Its windows are closed by deallocating them, which waits for accesses in progress.
 //!
-//! Invariant: a window is not given back before its binding was executed, flushed or taken back, and its memory is nobody
-//! else's before that.
+//! Invariant: neither a window nor its memory is released until its binding has been executed, flushed or cancelled.
 
 use super::VerbsLink;
 use super::closing::{ClosingWindow, WindowGrant};
@@ -26,17 +20,17 @@ use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// How long whoever opens or closes a window looks for the completion: longer than a device needs that has nothing else to do.
+/// How long to poll for the completion after opening or closing a window. Longer than an idle device needs.
 const SPIN_TIME: Duration = Duration::from_micros(50);
-/// The same where the work is done by a kernel thread.
+/// `SPIN_TIME` for software devices, where a kernel thread does the work.
 const SPIN_TIME_SOFTWARE: Duration = Duration::from_millis(5);
-/// Longest window, bytes. mlx5 refuses to open a longer one, and a refused post costs the connection.
+/// Maximum window size. mlx5 rejects larger bindings, and a rejected post breaks the connection.
 const BYTES_MAX: u32 = 1 << 31;
-/// Windows that a connection begins with; it keeps what it needs beyond them.
+/// Number of windows preallocated per connection. More are allocated on demand, and kept.
 const INITIAL_WINDOWS: usize = 16;
 
 impl VerbsLink {
-    /// Allocates what grants will need; before the connection stands. A device that gives none now may do so later.
+    /// Preallocates windows before the connection is established. Failures are ignored, since allocation may succeed later.
     pub(in crate::verbs) fn preallocate_windows(&self) {
         if self.device.grant_method != GrantMethod::Region {
             let allocated =
@@ -45,13 +39,13 @@ impl VerbsLink {
         }
     }
 
-    /// The window that was closed longest ago, so that old keys come again as late as can be.
+    /// Takes the least recently closed window, so that keys are reused as late as possible.
     fn take_free_window(&self) -> io::Result<MemoryWindow> {
         let free = self.windows.lock().pop_front();
         free.map_or_else(|| MemoryWindow::allocate(&self.device.domain), Ok)
     }
 
-    /// Permits the peer of this connection one kind of access to exactly this range, of the pool or of a host's memory.
+    /// Grants the peer one kind of access to exactly this range of the pool or of caller-owned memory.
     pub(crate) fn open_window(
         &self,
         address: u64,
@@ -63,7 +57,7 @@ impl VerbsLink {
             return Err(GrantError::Disconnected);
         }
         if bytes == 0 {
-            // There is nothing to touch; the device would refuse an empty window.
+            // There is nothing to access, and the device would reject an empty window.
             return Ok(GrantKey::Random);
         }
         if bytes > BYTES_MAX {
@@ -92,7 +86,7 @@ impl VerbsLink {
             WindowGrant { link: self.weak(), binding: None, region: None, host_registration: None, host };
         let is_writable = window.host.as_ref().is_none_or(|host| host.is_writable());
         let is_on_device = window.host.as_ref().is_some_and(|host| host.dma_buf().is_some());
-        // Windows cannot be bound to a DMA-BUF: the kernel takes no such wish for one (`UVERBS_METHOD_REG_DMABUF_MR` in its uverbs_std_types_mr.c).
+        // Windows cannot be bound to a DMA-BUF: the kernel does not accept that access flag for one (`UVERBS_METHOD_REG_DMABUF_MR` in uverbs_std_types_mr.c).
         let method = if is_on_device { GrantMethod::Region } else { device.grant_method };
         match (method, &window.host) {
             (GrantMethod::Window, None) => {}
@@ -126,7 +120,7 @@ impl VerbsLink {
         Ok(GrantKey::Device(key, Box::new(window)))
     }
 
-    /// A registration of exactly this range, which `window` is about to hold with its memory.
+    /// Registers exactly this range. The caller stores the region in `window`, which also holds the memory.
     fn register(&self, window: &WindowGrant, address: u64, bytes: u32, access: Access) -> io::Result<Region> {
         let device = &self.device;
         let (base, begin) = match &window.host {
@@ -138,8 +132,7 @@ impl VerbsLink {
             return dma_buf::register(&device.domain, dma_buf, from, bytes as usize, address, access);
         }
         let memory = base.as_ptr().wrapping_add(from);
-        // SAFETY: the range lies in the pool's mapping, which the device keeps, or in memory that the window keeps; grants and
-        // windows end before it.
+        // SAFETY: the range lies in the pool's mapping, which the device keeps alive, or in memory that the window keeps alive. Grants and windows are dropped before that memory.
         unsafe { Region::register(&device.domain, memory, bytes as usize, address, access) }
     }
 
@@ -147,7 +140,7 @@ impl VerbsLink {
         if self.device.is_software { SPIN_TIME_SOFTWARE } else { SPIN_TIME }
     }
 
-    /// Looks for completions itself, so that no task of the runtime has to.
+    /// Spins until `condition` holds or `timeout` passes. Polls the completion queue itself, so that it depends on no runtime task.
     pub(super) fn spin_until(&self, condition: impl Fn() -> bool, timeout: Duration) {
         let started = Instant::now();
         while !condition() && started.elapsed() < timeout {
@@ -156,7 +149,7 @@ impl VerbsLink {
         }
     }
 
-    /// Has the device close a window; it comes back where the connection has ended, which executes nothing any more.
+    /// Queues the invalidation of a window. Returns the window instead if the connection has ended and so executes no more requests.
     pub(super) fn post_closing(&self, closing: ClosingWindow) -> Option<ClosingWindow> {
         {
             let mut state = self.state.lock();

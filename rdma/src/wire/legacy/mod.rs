@@ -22,17 +22,16 @@ use aws_lc_rs::hkdf::{HKDF_SHA256, Salt};
 use record::{Opener, Sealer};
 use zeroize::Zeroizing;
 
-/// Of a public key.
 pub(crate) const PUBLIC_BYTES: usize = 32;
 
-/// The key pair of one end, for one connection.
+/// One end's X25519 key pair for a single connection.
 pub(crate) struct EphemeralKeyPair {
     private: PrivateKey,
     pub(crate) public: [u8; PUBLIC_BYTES],
 }
 
 impl EphemeralKeyPair {
-    /// Of the system's numbers: a process that was forked goes on with those of its parent.
+    /// Uses the system's random number generator, since a forked process would repeat its parent's user-space sequence.
     pub(crate) fn generate() -> Result<Self, Unspecified> {
         // Not AWS-LC's generator, whose slow first seeding unencrypted connections need not wait for.
         let mut seed = Zeroizing::new([0; 32]);
@@ -42,7 +41,7 @@ impl EphemeralKeyPair {
         Ok(Self { private, public })
     }
 
-    /// What both ends have in common. Fails for a peer whose key would give the same secret whatever ours is.
+    /// Derives the shared secret. Fails if the peer's public key is a low-order point, which would make the secret independent of our key.
     pub(crate) fn agree(
         self,
         theirs: &[u8; PUBLIC_BYTES],

@@ -15,16 +15,16 @@ use aws_lc_rs::aead::Aad;
 use std::io;
 use std::ops::Range;
 
-/// Longest plain text of a record.
+/// Maximum plain-text length of a record.
 pub(crate) const PLAIN_BYTES_MAX: usize = 16 << 10;
 const HEADER_BYTES: usize = 4;
 const TAG_BYTES: usize = 16;
-/// What a record takes beside its plain text.
+/// Bytes that a record adds to its plain text.
 const OVERHEAD_BYTES: usize = HEADER_BYTES + TAG_BYTES;
-/// Records that are received at once.
+/// Capacity of the receive buffer, in full-size records.
 const RECEIVED_MAX: usize = 8;
 
-/// Encrypts what one end sends.
+/// Encrypts outgoing records.
 pub struct Sealer(RecordKeys);
 
 impl Sealer {
@@ -32,8 +32,7 @@ impl Sealer {
         Self(keys)
     }
 
-    /// Appends what `parts` begin with to `out`, encrypted: whole records, until there are `most` bytes or nothing is left. How much of
-    /// `parts` that was.
+    /// Encrypts `parts` into whole records and appends them to `out`, until at least `limit` bytes are consumed or the input ends. Returns the number of input bytes consumed.
     pub fn seal<'a>(
         &mut self,
         parts: impl IntoIterator<Item = &'a [u8]>,
@@ -67,8 +66,8 @@ impl Sealer {
         consumed
     }
 
-    /// Encrypts the last bytes of `out`, behind the place for the head, which begins there.
-    #[allow(clippy::expect_used)] // AES-GCM refuses only what is far longer than a record.
+    /// Finishes the record at `out[begin..]`: fills in its header, encrypts it in place and appends the tag.
+    #[allow(clippy::expect_used)] // AES-GCM's length limit is far above the size of a record.
     fn close(&mut self, out: &mut Vec<u8>, begin: usize, bytes: usize) {
         let (header, (key, nonce)) = ((bytes as u32).to_le_bytes(), self.0.next());
         let (header_slot, plain) = out[begin..].split_at_mut(HEADER_BYTES);
@@ -80,13 +79,13 @@ impl Sealer {
     }
 }
 
-/// Decrypts what the other end sends.
+/// Decrypts incoming records.
 pub struct Opener {
     keys: RecordKeys,
     buffer: Box<[u8]>,
-    /// What was received and is not decrypted yet.
+    /// The range of `buffer` that is received but not yet decrypted.
     received: Range<usize>,
-    /// What was decrypted and is not taken yet; it lies before that.
+    /// The range of `buffer` that is decrypted but not yet consumed. Precedes `received`.
     plain: Range<usize>,
 }
 
@@ -96,8 +95,7 @@ impl Opener {
         Self { keys, buffer, received: 0..0, plain: 0..0 }
     }
 
-    /// What comes next, in plain text, at least a byte; nothing at the stream's end. `receive` reads from the stream what there is, and its
-    /// errors are returned: after one that says that there is nothing yet, this is called again.
+    /// Returns the next plain text: at least one byte, or an empty slice at end of stream. `receive` reads the available bytes from the stream, and its errors are propagated. After `WouldBlock`, the call can be retried.
     pub fn fill(&mut self, mut receive: impl FnMut(&mut [u8]) -> io::Result<usize>) -> io::Result<&[u8]> {
         while self.plain.is_empty() && !self.open()? {
             self.buffer.copy_within(self.received.clone(), 0);
@@ -111,12 +109,12 @@ impl Opener {
         Ok(&self.buffer[self.plain.clone()])
     }
 
-    /// So much of what [`Opener::fill`] gave was taken.
+    /// Marks `bytes` bytes returned by [`Opener::fill`] as consumed.
     pub fn consume(&mut self, bytes: usize) {
         self.plain.start = (self.plain.start + bytes).min(self.plain.end);
     }
 
-    /// Decrypts the next record, if all of it is there.
+    /// Decrypts the next record. Returns false if it has not been fully received.
     fn open(&mut self) -> io::Result<bool> {
         let received = &mut self.buffer[self.received.clone()];
         let Some((header, rest)) = received.split_first_chunk_mut::<HEADER_BYTES>() else { return Ok(false) };
@@ -153,7 +151,7 @@ mod tests {
         (Sealer::new(keys()), Opener::new(keys()))
     }
 
-    /// All that the stream says, received in pieces of at most so many bytes.
+    /// Decrypts the whole stream, receiving at most `chunk` bytes at a time.
     fn open(opener: &mut Opener, mut stream: &[u8], chunk: usize) -> io::Result<Vec<u8>> {
         let mut all = Vec::new();
         loop {

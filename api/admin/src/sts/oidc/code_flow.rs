@@ -1,7 +1,6 @@
-//! How a browser gets a token: the authorization code flow with a proof key (OpenID Connect Core, RFC 6749 and 7636).
+//! Browser sign-in: the authorization code flow with PKCE (OpenID Connect Core, RFC 6749 and 7636).
 //!
-//! All that is sent to the provider follows from one secret of the attempt, by a hash: whoever sees what was sent learns neither the secret nor the
-//! rest of it.
+//! Every value sent to the provider is a hash of one per-attempt secret, so an observer learns neither the secret nor the other values.
 
 use super::fetch::{self, FormPost, Resource};
 use super::jwt::UnverifiedToken;
@@ -14,26 +13,26 @@ use tenfour_outbound::events::Token;
 use tenfour_s3::query::percent_encode;
 use thiserror::Error;
 
-/// So much is repeated of what somebody sent: anybody can ask.
+/// Maximum length of unauthenticated input that is echoed in an error.
 const ECHOED_LENGTH_MAX: usize = 300;
 
-/// Why somebody could not sign in, in words for him.
+/// A sign-in failure, worded for the end user.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 #[error("{0}")]
 pub struct SignInError(String);
 
 impl SignInError {
-    /// The configuration has none of this name.
+    /// No sign-in provider with this name is configured.
     pub fn unknown(name: &str) -> Self {
         Self(format!("The gateway has no [[sign_in]] with the name {:?}", truncated(name)))
     }
 
-    /// Too many sign in at once.
+    /// Too many concurrent sign-ins.
     pub fn busy() -> Self {
         Self("Too many concurrent sign-ins. Try again in a few seconds".to_owned())
     }
 
-    /// The browser does not know that it has begun.
+    /// The browser sent no cookie for a sign-in attempt.
     pub fn expired() -> Self {
         Self(
             "This sign-in attempt has expired, or the browser does not accept cookies. Start again"
@@ -41,7 +40,7 @@ impl SignInError {
         )
     }
 
-    /// The provider refuses.
+    /// Sign-in with the provider failed.
     pub fn rejected(reason: &str) -> Self {
         Self(format!("Sign-in with the identity provider failed: {}", truncated(reason)))
     }
@@ -54,7 +53,7 @@ fn truncated(text: &str) -> String {
 impl From<ProviderError> for SignInError {
     fn from(error: ProviderError) -> Self {
         match error {
-            // Whom the gateway reaches, and how, is for its log: anybody can begin to sign in.
+            // Connection details go only to the log, because unauthenticated users can start a sign-in.
             ProviderError::Unreachable(error) => {
                 tracing::warn!(error = error.to_string(), "request to an identity provider failed");
                 let text = "The identity provider could not be reached, or sent an invalid response. See the gateway's log for details";
@@ -65,36 +64,33 @@ impl From<ProviderError> for SignInError {
     }
 }
 
-/// What a provider knows this cluster as.
+/// This cluster's OAuth client credentials at a provider.
 #[derive(Clone, Debug)]
 pub struct Client {
-    /// Its id.
     pub id: String,
-    /// Its secret; none of a public client.
+    /// `None` for a public client.
     pub secret: Option<Token>,
 }
 
-/// One attempt to sign in.
+/// A sign-in attempt, identified by a random secret.
 pub struct SignInAttempt(String);
 
 impl SignInAttempt {
-    /// A new one.
     pub fn new() -> Self {
         Self(hex::encode(rand::random::<[u8; 32]>()))
     }
 
-    /// The one with this secret.
+    /// Restores an attempt from its secret, if that is well-formed.
     pub fn from_secret(secret: &str) -> Option<Self> {
         let is_valid = secret.len() == 64 && secret.bytes().all(|next| next.is_ascii_hexdigit());
         is_valid.then(|| Self(secret.to_owned()))
     }
 
-    /// By which it is known again.
     pub fn secret(&self) -> &str {
         &self.0
     }
 
-    /// Whether an answer with this state is to it.
+    /// Whether the `state` of a callback belongs to this attempt.
     pub fn matches_state(&self, state: &str) -> bool {
         state == self.derive("state")
     }
@@ -105,7 +101,7 @@ impl SignInAttempt {
 }
 
 impl Client {
-    /// Where the browser is to go, so that the provider at this URL asks who sits there. `back` is where it goes afterwards.
+    /// Returns the provider's URL at which the browser authenticates the user. The provider then redirects to `redirect_uri`.
     pub async fn authorization_url(
         &self,
         issuer: Issuer<'_>,
@@ -129,7 +125,7 @@ impl Client {
         Ok(format!("{endpoint}{}{query}", if endpoint.contains('?') { '&' } else { '?' }))
     }
 
-    /// The token for the code with which the browser came back from this attempt.
+    /// Exchanges this attempt's authorization code for an ID token.
     pub async fn exchange_code(
         &self,
         issuer: Issuer<'_>,
@@ -163,7 +159,7 @@ impl Client {
                 authorization = Some(format!("Basic {}", STANDARD.encode(credentials)));
             }
         }
-        // Some providers take a `client_id` beside Basic authentication for a second method, which RFC 6749 forbids.
+        // Some providers treat a `client_id` alongside Basic authentication as a second authentication method, which RFC 6749 forbids.
         if authorization.is_none() {
             fields.push(("client_id", self.id.as_str()));
         }
@@ -173,7 +169,7 @@ impl Client {
         let response: TokenResponse = serde_json::from_slice(&response).map_err(|_| {
             SignInError::rejected("its response has no token; check that it supports the `openid` scope")
         })?;
-        // STS verifies the rest of it. That it is of this attempt is known here alone.
+        // STS verifies the rest of the token, but only this code can check that it belongs to this attempt.
         let token = UnverifiedToken::parse(&response.id_token)
             .ok_or_else(|| SignInError::rejected("it returned no token that can be parsed"))?;
         if token.claim("nonce") != Some(attempt.derive("nonce").as_str()) {
@@ -183,7 +179,7 @@ impl Client {
     }
 }
 
-/// As forms have it.
+/// Percent-encodes a form value.
 fn encoded(text: &str) -> String {
     percent_encode(text).replace('/', "%2F")
 }

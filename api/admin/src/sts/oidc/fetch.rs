@@ -1,8 +1,6 @@
-//! Documents of identity providers, over the network.
+//! HTTP client for identity providers.
 //!
-//! Which addresses are asked is up to who may create providers, to the providers, and to who answers for their names. So it is HTTPS, and this
-//! machine and what only it reaches are for providers that are there. It goes by the addresses that are connected to, however they are named. No
-//! answer leads elsewhere, and of none is anything told to who asks, but for public keys and the token of who signs in.
+//! The destination is controlled by whoever may create providers, by the providers, and by their DNS. To prevent request forgery, HTTPS is required, and loopback and link-local addresses are allowed only for local providers. The check applies to the resolved addresses, not to host names. Redirects are not followed, and nothing from a response is passed to the caller except public keys and the signing-in user's token.
 
 use super::issuer::{Issuer, IssuerError};
 use bytes::Bytes;
@@ -18,40 +16,39 @@ use thiserror::Error;
 use tokio::net::lookup_host;
 use tokio::time::timeout;
 
-/// Longest document, bytes.
+/// Maximum size of a response body.
 const DOCUMENT_BYTES_MAX: usize = 256 << 10;
-/// An answer is there after so long, its end included.
+/// Timeout for a whole request, including the response body.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
-/// So many addresses of a host are tried.
+/// Maximum number of a host's addresses to try.
 const ADDRESSES_MAX: usize = 4;
 /// Leaves part of [`FETCH_TIMEOUT`] for the response.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 /// Limit for a lookup whose result is optional, because the proxy can resolve the name.
 const OPTIONAL_LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Why there is no document.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum FetchError {
-    /// It is not asked for there.
+    /// The URL is not allowed.
     #[error(
         "{0} is not allowed: it must be an HTTPS URL of another machine, unless both it and the provider are on this machine"
     )]
     Address(String),
-    /// It is not asked for at what the host's name stands for.
+    /// The host name resolves only to local addresses, which are not allowed.
     #[error(
         "{0} resolves to the local address {1}; if that is intended, set `local_identity_providers = true` for the gateway"
     )]
     Local(String, IpAddr),
-    /// The provider does not answer, or not as it should.
+    /// The provider is unreachable, or sent an error or invalid response.
     #[error("failed to fetch {0}: {1}")]
     Failed(String, String),
 }
 
-/// A form that is sent to a provider.
+/// A form to POST to a provider.
 pub struct FormPost {
-    /// It.
+    /// The URL-encoded body.
     pub form: String,
-    /// Who sends it.
+    /// Value of the `Authorization` header.
     pub authorization: Option<String>,
 }
 
@@ -74,7 +71,7 @@ pub async fn request(url: &str, issuer: Issuer<'_>, resource: Resource<'_>) -> R
     fetch(url, issuer, resolved, resource).await
 }
 
-/// The same, where these are the addresses of the host.
+/// Like `request`, with the host's addresses supplied by `resolved`.
 async fn fetch(
     url: &str,
     issuer: Issuer<'_>,
@@ -125,7 +122,7 @@ enum GetError {
     Body(Box<dyn std::error::Error + Send + Sync>),
 }
 
-/// Asks for it, or says why it is not there.
+/// Sends the request over `stream`, and returns the response body.
 async fn get(
     client: &HttpClient,
     uri: &Uri,
@@ -133,7 +130,7 @@ async fn get(
     resource: Resource<'_>,
 ) -> Result<Bytes, GetError> {
     let authority = uri.authority().map_or("", |authority| authority.as_str());
-    // Kubernetes serves its keys only as a JWK set, and answers 406 to a request for plain JSON.
+    // Kubernetes serves its keys only as a JWK set, and responds with 406 to a request for plain JSON.
     let accept = match resource {
         Resource::Keys => "application/jwk-set+json, application/json",
         Resource::Discovery | Resource::Form(_) => "application/json",
@@ -155,7 +152,7 @@ async fn get(
         request = request.header(header::AUTHORIZATION, token);
     }
     let response = client.send(request.body(Full::new(body))?).await?;
-    // A redirection too: it is not followed.
+    // This includes redirects, which are not followed.
     if response.status() != StatusCode::OK {
         return Err(GetError::Status(response.status()));
     }
@@ -163,7 +160,7 @@ async fn get(
     Ok(body.map_err(GetError::Body)?.to_bytes())
 }
 
-/// Whether an address may be asked, for a provider on this machine or elsewhere.
+/// Whether a URL may be requested. Only a local provider may use localhost, and only there plain HTTP.
 fn is_allowed(uri: &Uri, is_provider_local: bool) -> bool {
     if uri.authority().is_none_or(|at| at.as_str().contains('@')) {
         return false;
@@ -175,7 +172,7 @@ fn is_allowed(uri: &Uri, is_provider_local: bool) -> bool {
     }
 }
 
-/// Whether an address is said to be one of this machine alone.
+/// Whether the URL's host is `localhost`, or a loopback or unspecified IP address.
 fn is_localhost(uri: &Uri) -> bool {
     let Some(host) = uri.host() else { return false };
     let address: Option<IpAddr> = host.trim_matches(['[', ']']).parse().ok();
@@ -246,7 +243,7 @@ mod tests {
             fetch(url, issuer("https://id.example", false), resolved(), Resource::Keys).await.unwrap_err();
         assert_eq!(rejected, FetchError::Local(url.to_owned(), at.ip()));
         assert!(rejected.to_string().contains("local_identity_providers"), "{rejected}");
-        // Where that is wished, it is asked, by TLS; nobody was before.
+        // With `allows_local`, the server receives a TLS handshake, which is its first connection.
         let exchange = async {
             let (mut client, _) = server.accept().await.unwrap();
             client.read_u8().await.unwrap()

@@ -1,7 +1,6 @@
-//! Tokens of identity providers: JSON Web Tokens with a signature (RFC 7515, 7519), and the keys that verify them (RFC 7517).
+//! Parses and verifies identity providers' signed JSON Web Tokens (RFC 7515, 7519) and their keys (RFC 7517).
 //!
-//! What kind of signature is taken is said by the key, never by the token alone: a public RSA key is no secret of an HMAC, and there is no token
-//! without a signature.
+//! The key determines which algorithms are accepted, never the token alone. A public RSA key is therefore never used as an HMAC secret, and unsigned tokens are rejected.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -10,15 +9,14 @@ use jsonwebtoken::{Algorithm, AlgorithmFamily, DecodingKey};
 use serde::Deserialize;
 use serde_json::{Map, Value};
 
-/// Longest token, as AWS has it.
+/// Maximum token length, the same as in AWS.
 pub const TOKEN_BYTES_MAX: usize = 20_000;
-/// Most keys of one provider.
+/// Maximum number of keys per provider.
 const KEYS_MAX: usize = 100;
 
-/// What a token claims.
 pub type Claims = Map<String, Value>;
 
-/// A token as it came; nothing of it is proved.
+/// A parsed token whose signature has not been verified.
 pub struct UnverifiedToken<'a> {
     signed: &'a str,
     signature: &'a str,
@@ -31,12 +29,12 @@ pub struct UnverifiedToken<'a> {
 struct Header {
     alg: String,
     kid: Option<String>,
-    /// Extensions that must be understood: none is.
+    /// Critical extensions. None is supported, so a token that has any is rejected.
     crit: Option<Value>,
 }
 
 impl<'a> UnverifiedToken<'a> {
-    /// Reads it; `None` when it is none.
+    /// Parses a token, or returns `None` if it is malformed.
     pub fn parse(token: &'a str) -> Option<Self> {
         let (signed, signature) = token.rsplit_once('.').filter(|_| token.len() <= TOKEN_BYTES_MAX)?;
         let (header, _) = signed.split_once('.')?;
@@ -46,17 +44,17 @@ impl<'a> UnverifiedToken<'a> {
         is_valid.then_some(Self { signed, signature, header, claims })
     }
 
-    /// Who says that it issued it.
+    /// Returns the claimed issuer.
     pub fn issuer(&self) -> Option<&str> {
         self.claim("iss")
     }
 
-    /// The text of a claim.
+    /// Returns a string claim.
     pub fn claim(&self, name: &str) -> Option<&str> {
         self.claims.get(name)?.as_str()
     }
 
-    /// What it claims, if one of the keys signed it. `None` when none of them can have: there may be newer ones.
+    /// Verifies the signature, and returns the claims. Returns `None` if no key matches the token's key id and algorithm, in which case the provider may have newer keys.
     pub fn verified_by(&self, keys: &[Key]) -> Option<Result<&Claims, WrongSignature>> {
         let matches_key_id = |key: &&Key| match (&self.header.kid, &key.id) {
             (Some(requested), Some(id)) => requested == id,
@@ -76,21 +74,21 @@ impl<'a> UnverifiedToken<'a> {
     }
 }
 
-/// The key that a token names did not sign it.
+/// A matching key exists, but the signature is invalid.
 #[derive(Debug, PartialEq, Eq)]
 pub struct WrongSignature;
 
 /// A public key of a provider.
 pub struct Key {
     id: Option<String>,
-    /// The only algorithm that it is for, if it says so.
+    /// The only algorithm that the key may be used with, if it specifies one.
     algorithm: Option<String>,
     /// The algorithms that its type and curve support.
     supported: &'static [Algorithm],
     material: DecodingKey,
 }
 
-/// As a provider tells it.
+/// A key in JSON Web Key format.
 #[derive(Deserialize)]
 struct Jwk {
     kty: String,
@@ -105,7 +103,7 @@ struct Jwk {
     y: Option<String>,
 }
 
-/// The keys in a provider's answer. Those of other kinds, or for other purposes, are left out.
+/// Parses a JWK set, skipping keys of unsupported types and keys not meant for signatures.
 pub fn keys(document: &[u8]) -> Option<Vec<Key>> {
     #[derive(Deserialize)]
     struct JwkSet {
@@ -127,7 +125,7 @@ impl Key {
                 .then(|| DecodingKey::from_ec_der(&[&[4][..], &x, &y].concat()))
         };
         let (supported, material): (&[Algorithm], _) = match (jwk.kty.as_str(), jwk.crv.as_deref()) {
-            // Some write a zero in front, for the sign.
+            // Some providers add a leading zero byte for the sign.
             ("RSA", _) => {
                 let (n, e) = (strip_leading_zeros(&bytes(jwk.n)?), strip_leading_zeros(&bytes(jwk.e)?));
                 (AlgorithmFamily::Rsa.algorithms(), DecodingKey::from_rsa_raw_components(&n, &e))
@@ -172,7 +170,7 @@ mod tests {
         format!("{signed}.{signature}")
     }
 
-    /// `None`: no key can have signed it.
+    /// Returns `None` if no key matches.
     fn is_signed(token: &str, keys: &[Key]) -> Option<bool> {
         UnverifiedToken::parse(token)
             .expect("a well-formed token")
@@ -186,7 +184,7 @@ mod tests {
         assert_eq!(is_signed(RS256, &keys), Some(true));
         assert_eq!(UnverifiedToken::parse(RS256).unwrap().issuer(), Some("joe"));
         let (signed, signature) = RS256.rsplit_once('.').unwrap();
-        // It expires a second later.
+        // Tamper with the token, so that it expires a second later.
         let other = format!("{}.{signature}", signed.replace("4MTkzODAs", "4MTkzODEs"));
         assert_ne!(other, RS256);
         assert_eq!(is_signed(&other, &keys), Some(false));

@@ -1,7 +1,6 @@
-//! Identity providers (OpenID Connect): whether one of them issued a token, for whom, and to whom.
+//! Validates tokens from OpenID Connect identity providers: issuer, audience and subject.
 //!
-//! A provider's keys are found by its discovery document and kept for an hour. A token by a key that is not among them makes them be read again,
-//! but not more often than every ten seconds, whoever asks: anybody can send tokens.
+//! A provider's keys are located through its discovery document, and cached for an hour. A token with an unknown key triggers a refresh, but at most every ten seconds across all callers, because tokens come from unauthenticated clients.
 
 pub mod code_flow;
 mod fetch;
@@ -25,35 +24,34 @@ use thiserror::Error;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
-/// Keys are read again when they are older.
+/// How long keys are cached.
 const KEYS_TTL: Duration = Duration::from_secs(3600);
-/// Keys are not asked for more often than this, whether that succeeds or fails.
+/// Minimum interval between key fetches, successful or not.
 const MIN_FETCH_INTERVAL: Duration = Duration::from_secs(10);
-/// Providers whose keys are kept; IAM has room for as many.
+/// Maximum number of providers with cached keys, the same as IAM's limit on providers.
 const PROVIDERS_MAX: usize = 100;
-/// How far a provider's clock may be off, seconds.
+/// Tolerated skew of a provider's clock.
 const SKEW_SECONDS: u64 = 60;
 
-/// Why a token is not taken.
+/// Why a token was rejected.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum TokenError {
-    /// It is no token, or of no provider that is known.
+    /// The token is malformed, or fails validation.
     #[error("{0}")]
     Invalid(String),
-    /// It was once good.
     #[error("Token expired: current date/time {now} must be before the expiration date/time {expires}")]
     Expired {
-        /// Seconds since 1970.
+        /// Seconds since the Unix epoch.
         now: u64,
-        /// Seconds since 1970.
+        /// Seconds since the Unix epoch.
         expires: u64,
     },
-    /// The provider's keys could not be read. Why is for the log: anybody can send tokens.
+    /// The provider's keys could not be fetched. The cause is only logged, because the caller is unauthenticated.
     #[error("The identity provider could not be reached, or sent an invalid response")]
     Unreachable,
 }
 
-/// Why a provider's keys are not known.
+/// Why a provider's discovery document or keys could not be read.
 #[derive(Debug, Error)]
 enum ProviderError {
     #[error(transparent)]
@@ -75,16 +73,16 @@ fn invalid(text: impl Into<String>) -> TokenError {
     TokenError::Invalid(text.into())
 }
 
-/// What is said of other texts.
+/// Error message for input that is not a JWT.
 pub const INVALID_JWT_MESSAGE: &str =
     "The ID Token provided is not a valid JWT. (You may see this error if you sent an Access Token)";
 
-/// Who says that it issued a token; nothing proves it.
+/// Returns a token's claimed issuer, without verifying it.
 pub fn issuer(token: &str) -> Option<String> {
     UnverifiedToken::parse(token)?.issuer().map(str::to_owned)
 }
 
-/// What a token claims, if this provider issued it, for one of its clients, and it is valid now.
+/// Returns a token's claims, if `provider` issued it for one of its client ids and it is currently valid.
 pub async fn claims(
     token: &str,
     provider: &OidcProvider,
@@ -114,7 +112,7 @@ pub async fn claims(
     Ok(claims.clone())
 }
 
-/// For whom it was issued: the party that asked for it, if it says so, else all that it names.
+/// Returns the token's audiences: the authorized party (`azp`) if present, and otherwise all of `aud`.
 pub fn audiences(claims: &Claims) -> Vec<&str> {
     match claims.get("azp").and_then(Value::as_str) {
         Some(party) => vec![party],
@@ -122,7 +120,7 @@ pub fn audiences(claims: &Claims) -> Vec<&str> {
     }
 }
 
-/// The texts of a claim: it, or those of its list.
+/// Returns the strings of a claim that is a string or a list.
 pub fn claim_strings(claim: Option<&Value>) -> Vec<&str> {
     match claim {
         Some(Value::String(text)) => vec![text],
@@ -132,7 +130,7 @@ pub fn claim_strings(claim: Option<&Value>) -> Vec<&str> {
 }
 
 fn check_validity_period(claims: &Claims, now_s: u64) -> Result<(), TokenError> {
-    // Providers write fractions too.
+    // Some providers send fractional seconds.
     let seconds =
         |name: &str| claims.get(name).and_then(Value::as_f64).map(|seconds| seconds.max(0.0) as u64);
     let expires = seconds("exp").ok_or_else(|| invalid("Missing a required claim: exp"))?;
@@ -148,7 +146,7 @@ fn check_validity_period(claims: &Claims, now_s: u64) -> Result<(), TokenError> 
     Ok(())
 }
 
-/// What is known of a provider's keys.
+/// The cached keys of one provider.
 struct KeyCache {
     url: String,
     state: Mutex<State>,
@@ -158,7 +156,7 @@ struct KeyCache {
 struct State {
     last_attempt: Option<Instant>,
     cached: Option<(Instant, Arc<Vec<Key>>)>,
-    /// Why they could not be read when they were asked for last.
+    /// The error of the last failed fetch.
     error: Option<TokenError>,
 }
 
@@ -172,7 +170,7 @@ impl State {
 }
 
 impl KeyCache {
-    /// That of a provider: the same for all who ask, in the whole process.
+    /// Returns the process-wide cache for a provider.
     fn for_provider(url: &str) -> Arc<Self> {
         static ALL: LazyLock<Lock<HashMap<String, Arc<KeyCache>>>> = LazyLock::new(Lock::default);
         let mut all = ALL.lock();
@@ -180,7 +178,7 @@ impl KeyCache {
             return cache.clone();
         }
         if all.len() >= PROVIDERS_MAX {
-            // Some were of providers that were removed since. The others' are read again.
+            // Some entries belong to deleted providers. The others' keys are fetched again on demand.
             all.clear();
         }
         let cache = Arc::new(Self { url: url.to_owned(), state: Mutex::default() });
@@ -188,7 +186,7 @@ impl KeyCache {
         cache
     }
 
-    /// The keys; newer ones than are known, if that may be. Whoever waits for an answer has that one.
+    /// Returns the keys, fetching them if they are stale or `force_refresh` is set, subject to the rate limit. Concurrent callers share one fetch.
     async fn keys(&self, force_refresh: bool, issuer: Issuer<'_>) -> Result<Arc<Vec<Key>>, TokenError> {
         let mut state = self.state.lock().await;
         let recently_fetched =
@@ -208,16 +206,16 @@ impl KeyCache {
     }
 }
 
-/// What a provider says of itself.
+/// A provider's discovery document.
 #[derive(Deserialize)]
 struct Discovery {
     issuer: String,
     jwks_uri: String,
-    /// Where people sign in.
+    /// Where users sign in.
     authorization_endpoint: Option<String>,
-    /// Where their browsers' codes are exchanged for tokens.
+    /// Where authorization codes are exchanged for tokens.
     token_endpoint: Option<String>,
-    /// How the cluster may prove there who it is.
+    /// Client authentication methods that the token endpoint accepts.
     #[serde(default)]
     token_endpoint_auth_methods_supported: Vec<String>,
 }

@@ -1,4 +1,4 @@
-//! Stores what was gathered: by the pipelines that store everything, in the name of the bucket's owner.
+//! Delivers buffered access logs as objects, through the regular PUT path, on behalf of the bucket's owner.
 
 use super::{BucketLogs, LogKeyFormat, LogStream, LogTarget, PendingLines};
 use crate::dates::date;
@@ -17,14 +17,14 @@ use time::macros::format_description;
 use tokio::sync::Notify;
 use tokio::time::sleep;
 
-/// What was gathered is stored so often, unless said otherwise.
+/// Default interval between deliveries.
 pub const DELIVERY_INTERVAL: Duration = Duration::from_mins(5);
 
 const DATE_PATH_FORMAT: &[BorrowedFormatItem<'_>] = format_description!("[year]/[month]/[day]");
 const TIME_FORMAT: &[BorrowedFormatItem<'_>] =
     format_description!("[year]-[month]-[day]-[hour]-[minute]-[second]");
 
-/// Stores logs each time that much has been gathered or so much time has passed, and a last time when it is told to end.
+/// Flushes the logs after each `interval`, whenever enough is buffered for an object, and once more at shutdown.
 pub async fn deliver(
     backend: &dyn Backend,
     logs: &BucketLogs,
@@ -46,7 +46,7 @@ pub async fn deliver(
 }
 
 impl BucketLogs {
-    /// Stores all that was gathered. What cannot be stored now is kept for the next time, if that can help.
+    /// Stores all buffered lines. After a failure other than an access error, they are kept for the next flush.
     pub async fn flush(&self, backend: &dyn Backend, region: &str) {
         let PendingLines { streams, dropped, .. } = std::mem::take(&mut *self.0.pending.lock());
         if dropped > 0 {
@@ -74,7 +74,7 @@ impl BucketLogs {
 }
 
 impl LogTarget {
-    /// A new key for logs of `source`. `None` if the prefix is too long.
+    /// Generates a key for a log object of `source`. Returns `None` if the prefix is too long.
     pub fn key(&self, source: &BucketName, region: &str, at_ms: u64) -> Option<ObjectKey> {
         let at = date(at_ms);
         let (time, unique) = (at.format(TIME_FORMAT).ok()?, rand::random::<u64>());
@@ -110,7 +110,7 @@ impl LogStream {
     }
 }
 
-/// May store logs where the owner of the bucket that they are of has a bucket, unless its policy denies that.
+/// Allows delivery if the target bucket has the same owner as the source bucket, and its policy does not deny it.
 struct LogDeliveryAuthorizer<'a> {
     stream: &'a LogStream,
     target: BucketName,

@@ -1,4 +1,4 @@
-//! One line in Amazon's format: fields in a fixed order with a space between them, `-` for what is unknown.
+//! Formats a line of an S3 server access log: space-separated fields in a fixed order, with `-` for unknown values.
 
 use super::super::record::{METHOD_MAX, SHORT_TEXT_MAX, TEXT_MAX, truncate};
 use crate::dates::date;
@@ -11,7 +11,7 @@ use time::macros::format_description;
 const TIME_FORMAT: &[BorrowedFormatItem<'_>] =
     format_description!("[day]/[month repr:short]/[year]:[hour]:[minute]:[second] +0000");
 
-/// Subresources, and what Amazon's logs call them.
+/// Subresources, and their names in Amazon's logs.
 const SUBRESOURCES: [(&str, &str); 31] = [
     ("uploads", "UPLOADS"),
     ("delete", "MULTI_OBJECT_DELETE"),
@@ -46,50 +46,45 @@ const SUBRESOURCES: [(&str, &str); 31] = [
     ("quota", "QUOTA"),
 ];
 
-/// A request to a bucket, as its log tells it. Texts are as they were sent.
+/// One request in a bucket's access log. Strings are as the client sent them.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct AccessLogEntry<'a> {
-    /// When it came, milliseconds since 1970.
+    /// Arrival time, in milliseconds since the Unix epoch.
     pub time_ms: u64,
-    /// From where.
+    /// The client's address.
     pub source: Option<IpAddr>,
-    /// Who sent it.
     pub requester: Option<&'a str>,
-    /// Its id.
     pub request_id: &'a str,
-    /// As [`operation`] says it.
+    /// As returned by [`operation`].
     pub operation: &'a str,
-    /// The key, as it stands in the path.
+    /// The key as it appears in the request path.
     pub key: Option<&'a str>,
-    /// Method, path with query, and version.
+    /// Method, path with query, and HTTP version.
     pub request: (&'a str, &'a str, &'a str),
-    /// Status of the answer.
     pub status: Option<u16>,
-    /// The code of an error.
+    /// The S3 error code.
     pub error: Option<&'a str>,
-    /// Bytes of the answer's body.
+    /// Bytes of the response body.
     pub bytes_sent: u64,
     /// Size of the whole object.
     pub object_size: Option<u64>,
-    /// Until the last byte of the answer, milliseconds.
+    /// Time to the last byte of the response.
     pub total_ms: u64,
-    /// From the last byte of the request to the first of the answer, milliseconds.
+    /// Time from the last byte of the request to the first byte of the response.
     pub turn_around_ms: Option<u64>,
-    /// From which page.
     pub referer: Option<&'a str>,
-    /// By which program.
     pub user_agent: Option<&'a str>,
-    /// The version that was asked for or made.
+    /// The version that was requested or created.
     pub version_id: Option<&'a str>,
     /// `SigV4` or `SigV2`.
     pub signature: Option<&'a str>,
-    /// As OpenSSL calls it.
+    /// The TLS cipher suite, by its OpenSSL name.
     pub cipher: Option<&'a str>,
     /// `AuthHeader` or `QueryString`.
     pub authentication: Option<&'a str>,
-    /// The host that the client named.
+    /// The request's `Host` header.
     pub host: Option<&'a str>,
-    /// Such as `TLSv1.3`.
+    /// The TLS version, such as `TLSv1.3`.
     pub tls: Option<&'a str>,
 }
 
@@ -101,7 +96,7 @@ impl AccessLogEntry<'_> {
         let (method, url, version) = self.request;
         let request = format!("{} {} {version}", truncate(method, METHOD_MAX), truncate(url, TEXT_MAX));
         let mut line = String::with_capacity(512);
-        // A String takes everything. The fields without a value: host id, access point, and whether a list of grants was needed.
+        // Writing to a `String` cannot fail. Host id, access point and `aclRequired` are always `-`.
         let _ = writeln!(
             line,
             "{} {} [{time}] {} {} {} {} {} \"{}\" {} {} {} {} {} {} \"{}\" \"{}\" {} - {} {} {} {} {} - -",
@@ -132,22 +127,22 @@ impl AccessLogEntry<'_> {
     }
 }
 
-/// What clients say of themselves.
+/// Truncates a client-supplied header value.
 fn truncated(text: Option<&str>) -> Option<Cow<'_, str>> {
     text.map(|text| truncate(text, SHORT_TEXT_MAX))
 }
 
-/// A field that ends at the next space.
+/// Escapes a space-delimited field.
 fn unquoted(text: Option<&str>) -> Cow<'_, str> {
     escaped(text, |next| next == ' ' || next == '"')
 }
 
-/// A field that ends at the next quotation mark.
+/// Escapes a field that is enclosed in quotation marks.
 fn quoted(text: Option<&str>) -> Cow<'_, str> {
     escaped(text, |next| next == '"')
 }
 
-/// Nobody can end a field or a line by what he sends.
+/// Percent-encodes delimiters and control characters, so that client input cannot end a field or a line.
 fn escaped(text: Option<&str>, is_delimiter: impl Fn(char) -> bool) -> Cow<'_, str> {
     let text = text.filter(|text| !text.is_empty()).unwrap_or("-");
     let needs_escape = |next: char| next.is_control() || is_delimiter(next);
@@ -167,7 +162,7 @@ fn escaped(text: Option<&str>, is_delimiter: impl Fn(char) -> bool) -> Cow<'_, s
     Cow::Owned(out)
 }
 
-/// What a request does, as Amazon's logs call it: `REST.GET.OBJECT`.
+/// Returns the operation's name in Amazon's log format, such as `REST.GET.OBJECT`.
 pub fn operation(method: &str, has_key: bool, query: Option<&str>, is_copy: bool) -> String {
     if method == "OPTIONS" {
         return "REST.OPTIONS.PREFLIGHT".to_owned();

@@ -1,7 +1,6 @@
-//! S3's own logs of requests to a bucket: lines in Amazon's format, which each gateway gathers, and stores as objects in the bucket that the owner
-//! has named.
+//! S3 server access logging. Each gateway buffers lines in Amazon's format, and stores them as objects in the target bucket that the owner has configured.
 //!
-//! Best effort, as on S3: what a gateway has gathered is lost when it dies, and lines are dropped when there are too many.
+//! Delivery is best effort, as on S3: buffered lines are lost if a gateway crashes, and lines are dropped when the buffer is full.
 
 mod delivery;
 mod line;
@@ -19,69 +18,67 @@ use tenfour_metadata_client::api::cluster::BucketSettings;
 use tenfour_types::BucketName;
 use tokio::sync::Notify;
 
-/// Its name among the documents of a bucket.
+/// Name of the bucket document that holds the logging configuration.
 pub const DOCUMENT: &str = "logging";
-/// Most that is gathered, bytes.
+/// Total size of the buffer.
 const BYTES_MAX: usize = 16 << 20;
-/// Most of it that one bucket's log has, so that there is room for those of others.
+/// Limit per log stream, so that one busy bucket leaves space for the others.
 const STREAM_BYTES_MAX: usize = BYTES_MAX / 4;
-/// An object has not much more than this.
+/// A log stream is flushed when it reaches this size.
 const OBJECT_BYTES: usize = 1 << 20;
 
-/// Where the logs of a bucket go.
+/// The destination of a bucket's access logs.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct LogTarget {
-    /// The bucket.
     pub bucket: String,
-    /// What the keys begin with.
+    /// Key prefix of the log objects.
     pub prefix: String,
-    /// What they look like.
     #[serde(default)]
     pub keys: LogKeyFormat,
 }
 
-/// What keys of logs look like.
+/// Key format of log objects.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum LogKeyFormat {
-    /// Nothing was said: simple ones.
+    /// Not specified; treated as `Simple`.
     #[default]
     Unsaid,
-    /// The time behind the prefix.
+    /// The prefix, followed by the time.
     Simple,
-    /// Folders by account, region, bucket and day, of when the requests came.
+    /// Partitioned by account, region, bucket, and the day of the requests.
     ByEventTime,
-    /// The same, of when the object was stored.
+    /// Partitioned likewise, but by the day of delivery.
     ByDeliveryTime,
 }
 
 impl LogTarget {
-    /// Where the logs of a bucket with these settings go, if it has any.
+    /// Returns the log target in a bucket's settings, if logging is configured.
     pub fn from_settings(settings: &BucketSettings) -> Option<Arc<Option<Self>>> {
         let text = settings.documents.get(DOCUMENT)?;
         Some(settings.memo.get_or_init(|| serde_json::from_str(text).ok()))
     }
 }
 
-/// What lines have in common that go into one object.
+/// Identifies the lines that are delivered in the same object.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct LogStream {
     source: BucketName,
     owner: String,
     target: LogTarget,
-    /// When keys tell the day of the requests: which it is, since 1970.
+    /// For `ByEventTime`: the day of the requests, counted from the Unix epoch.
     day: Option<u64>,
 }
 
-/// Lines that were gathered and not stored. A clone is the same.
+/// The buffer of undelivered lines, shared between clones.
 #[derive(Clone, Default)]
 pub struct BucketLogs(Arc<Shared>);
 
 #[derive(Default)]
 struct Shared {
     pending: Mutex<PendingLines>,
-    /// There is enough for an object.
+    /// Notified when a stream has enough lines for an object.
     is_due: Notify,
-    /// All lines that no object has.
+    /// Total number of dropped lines.
     dropped: Arc<AtomicU64>,
 }
 
@@ -89,11 +86,11 @@ struct Shared {
 struct PendingLines {
     streams: BTreeMap<LogStream, String>,
     bytes: usize,
-    /// Lines for which there was no room since the last time.
+    /// Lines dropped since the last flush because the buffer was full.
     dropped: u64,
 }
 
-/// The log of the bucket that a request is for.
+/// A handle for writing to one bucket's access log.
 pub struct BucketLog {
     logs: BucketLogs,
     source: BucketName,
@@ -102,19 +99,19 @@ pub struct BucketLog {
 }
 
 impl BucketLogs {
-    /// Counts the lines there that it drops.
+    /// Creates an empty buffer that counts dropped lines in `dropped`.
     pub fn new(dropped: Arc<AtomicU64>) -> Self {
         Self(Arc::new(Shared { dropped, ..Shared::default() }))
     }
 
-    /// That of a bucket, if its owner wants one.
+    /// Returns the bucket's log, if logging is enabled for it.
     pub fn for_bucket(&self, bucket: &BucketName, config: &Config) -> Option<BucketLog> {
         let entry = config.buckets.get(bucket)?;
         let target = (*LogTarget::from_settings(config.settings.get(&entry.id)?)?).clone()?;
         Some(BucketLog { logs: self.clone(), source: bucket.clone(), owner: entry.owner.clone(), target })
     }
 
-    /// Whether everything was stored.
+    /// Whether no lines are buffered.
     pub fn is_empty(&self) -> bool {
         self.0.pending.lock().streams.is_empty()
     }
@@ -125,7 +122,7 @@ impl BucketLogs {
         count
     }
 
-    /// Keeps lines, if there is room, and says whether they are enough for an object now.
+    /// Buffers lines, or drops them if there is no space. Returns whether they made the stream reach `OBJECT_BYTES`.
     fn append(&self, stream: LogStream, lines: &str) -> bool {
         let mut pending = self.0.pending.lock();
         let stream_bytes = pending.streams.get(&stream).map_or(0, String::len);

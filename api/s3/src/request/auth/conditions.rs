@@ -1,4 +1,4 @@
-//! What a request over HTTP says of itself, as conditions of policies ask for it.
+//! Derives policy condition keys from an HTTP request.
 
 use crate::query::Query;
 use crate::request::headers::joined;
@@ -15,7 +15,7 @@ use tenfour_ops::now_ms;
 use tenfour_ops::requester::ConditionSource;
 use time::OffsetDateTime;
 
-/// Parameters of the query, and the condition keys that have their values.
+/// Query parameters, and the condition keys that they map to.
 const PARAMETERS: [(&str, &str); 4] = [
     ("prefix", "s3:prefix"),
     ("delimiter", "s3:delimiter"),
@@ -23,10 +23,10 @@ const PARAMETERS: [(&str, &str); 4] = [
     ("versionId", "s3:VersionId"),
 ];
 
-/// Subresources whose PUT has in its body what others say in headers.
+/// Subresources whose PUT carries in its body what other operations carry in headers.
 const IN_BODY: [&str; 3] = ["tagging", "retention", "legal-hold"];
 
-/// A request as its client sent it, before anything in it is changed for the S3 library.
+/// A request as the client sent it, before it is rewritten for the S3 library.
 pub struct HttpConditions {
     headers: HeaderMap,
     uri: Uri,
@@ -37,7 +37,7 @@ pub struct HttpConditions {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum SignatureType {
-    /// In a header, by version 4.
+    /// SigV4 in the `Authorization` header.
     Header,
     HeaderV2,
     Presigned,
@@ -47,7 +47,7 @@ enum SignatureType {
 }
 
 impl HttpConditions {
-    /// What a request tells. Those that control RDMA name their object elsewhere, and say nothing of it in headers.
+    /// Captures a request. `is_control` marks RDMA control requests, whose headers do not describe their object.
     pub fn new(parts: &Parts, signature: &SignatureKind, is_tls: bool, is_control: bool) -> Self {
         let signature = match signature {
             SignatureKind::Header(_) => SignatureType::Header,
@@ -60,7 +60,7 @@ impl HttpConditions {
         Self { headers: parts.headers.clone(), uri: parts.uri.clone(), is_tls, is_control, signature }
     }
 
-    /// When it was signed, as the client wrote it.
+    /// Returns the signing time as the client sent it.
     fn signed_at<'a>(&'a self, query: &'a Query) -> Option<&'a str> {
         Some(match self.signature {
             SignatureType::Presigned => query.get("X-Amz-Date")?,
@@ -71,11 +71,11 @@ impl HttpConditions {
         })
     }
 
-    /// Whether the operation does what a header of this name says, or it is about the client.
+    /// Whether a header may become a condition key: it either describes the client, or the operation honours it.
     fn header_applies(&self, name: &str, query: &Query) -> bool {
         match name {
             "user-agent" | "referer" => true,
-            // A form has fields for it.
+            // A form uses fields instead of headers.
             _ if self.is_control || self.signature == SignatureType::Form => false,
             _ => !(is_attribute(name) && query.has_any(&IN_BODY)),
         }
@@ -118,7 +118,7 @@ impl ConditionSource for HttpConditions {
         let mut headers = self.headers.clone();
         let mut sha256 = None;
         if self.signature == SignatureType::Presigned {
-            // One that moves what is not supported is refused.
+            // Errors are ignored: such a request is rejected anyway.
             let _ = merge_amz_parameters(&mut headers, &query);
             sha256 = query.get("X-Amz-Content-Sha256").map(str::to_owned);
         }

@@ -1,12 +1,11 @@
-//! The source of a copy, as the S3 library can read it. S3 takes a plus in it for a space, as in a form (a plus itself is `%2B`), and letters
-//! beyond ASCII as they are.
+//! Normalises `x-amz-copy-source` for s3s. S3 decodes `+` as a space (a literal plus is `%2B`), and accepts unencoded non-ASCII characters.
 
 use hyper::HeaderMap;
 use hyper::header::{HeaderName, HeaderValue};
 
 const COPY_SOURCE: HeaderName = HeaderName::from_static("x-amz-copy-source");
 
-/// The header, when it has to be written otherwise.
+/// Returns the replacement header, if it needs rewriting.
 pub fn change(headers: &HeaderMap) -> Option<(HeaderName, Option<HeaderValue>)> {
     let original = headers.get(COPY_SOURCE)?;
     let encode = |byte: &u8| match byte {

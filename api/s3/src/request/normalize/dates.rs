@@ -1,5 +1,4 @@
-//! Dates that are not written as the library wants them: the SDK for Java has days of one digit, that for Rust parts of a second, HTTP has two
-//! older forms (RFC 9110, section 5.6.7), and `Expires` may be any text.
+//! Normalises dates that s3s cannot parse. The Java SDK sends single-digit days, the Rust SDK sends fractional seconds, HTTP has two obsolete formats (RFC 9110, section 5.6.7), and `Expires` may be any text.
 
 use hyper::HeaderMap;
 use hyper::header::{HeaderName, HeaderValue};
@@ -8,8 +7,7 @@ use tenfour_ops::dates::http_date;
 use time::format_description::well_known::{Iso8601, Rfc2822, Rfc3339};
 use time::{OffsetDateTime, PrimitiveDateTime};
 
-/// Where such dates stand, and whether what is no date means nothing there (RFC 9110, section 13.1.3). A copy is not made on a condition that
-/// nobody understood.
+/// The date headers, and whether an invalid date is ignored in each (RFC 9110, section 13.1.3). A copy must not proceed on a condition that could not be parsed.
 const DATES: [(&str, bool); 7] = [
     ("expires", true),
     ("if-modified-since", true),
@@ -20,7 +18,7 @@ const DATES: [(&str, bool); 7] = [
     ("x-amz-if-match-last-modified-time", false),
 ];
 
-/// What to put in the place of those that the library would refuse; nothing, for what means nothing.
+/// Returns replacements for the date headers that s3s would reject. A `None` value removes the header.
 pub fn changes(headers: &HeaderMap) -> Vec<(HeaderName, Option<HeaderValue>)> {
     let change = |(name, ignore_if_invalid): (&'static str, bool)| {
         let mut values = headers.get_all(name).iter();
@@ -35,12 +33,12 @@ pub fn changes(headers: &HeaderMap) -> Vec<(HeaderName, Option<HeaderValue>)> {
     DATES.into_iter().filter_map(change).collect()
 }
 
-/// The date as HTTP has it, to the second.
+/// Reformats a date as an HTTP date, truncated to seconds.
 pub fn to_http_date(text: &str) -> Option<String> {
     Some(http_date(u64::try_from(parse(text)?.unix_timestamp()).ok()?.saturating_mul(1000)))
 }
 
-/// The date in RFC 3339 format, if `text` is in another one.
+/// Reformats a date as RFC 3339. Returns `None` if it already has that format, or is invalid.
 pub fn rfc3339(text: &str) -> Option<String> {
     OffsetDateTime::parse(text, &Rfc3339).err().and_then(|_| parse(text)?.format(&Rfc3339).ok())
 }
@@ -73,7 +71,7 @@ pub fn parse_iso(text: &str) -> Option<OffsetDateTime> {
         .ok()
 }
 
-/// A date in an older form of HTTP, in the order of today's.
+/// Rewrites an obsolete HTTP date format (RFC 850 or asctime) in the current field order.
 fn reorder_obsolete_format(text: &str) -> Option<String> {
     let words: Vec<&str> = text.split_ascii_whitespace().collect();
     match *words {
@@ -91,7 +89,7 @@ fn reorder_obsolete_format(text: &str) -> Option<String> {
 mod tests {
     use super::*;
 
-    /// What a header becomes; `None` when it stays.
+    /// Returns a header's replacement, or `None` if it is unchanged.
     fn changed(name: &'static str, value: &'static str) -> Option<Option<String>> {
         let headers =
             HeaderMap::from_iter([(HeaderName::from_static(name), HeaderValue::from_static(value))]);

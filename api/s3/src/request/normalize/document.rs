@@ -1,4 +1,4 @@
-//! The bodies of requests that are XML: which they are, and their way to the library when their signature was verified.
+//! Identifies XML request bodies, and normalises them for s3s after their signature has been verified.
 
 use super::xml::normalize;
 use crate::body::buffered::{is_aws_chunked, verify};
@@ -11,10 +11,9 @@ use hyper::{HeaderMap, Method};
 use s3s::{Body, S3Request, S3Result};
 use tenfour_ops::transfer::SourceError;
 
-/// Largest body of a request that is not an object's or a part's bytes: a multi-delete of 1,000 keys, or the list of
-/// 10,000 parts with their checksums.
+/// Maximum size of a request body other than object data. Fits a DeleteObjects with 1,000 keys, or a list of 10,000 parts with checksums.
 pub const XML_BYTES_MAX: u64 = 4 << 20;
-/// Subresources that a PUT gives as a document of XML.
+/// Subresources whose PUT body is an XML document.
 const SUBRESOURCES: [&str; 16] = [
     "accelerate",
     "cors",
@@ -34,7 +33,7 @@ const SUBRESOURCES: [&str; 16] = [
     "website",
 ];
 
-/// Tags of a bucket that is to be made, which the library leaves out: a document of them alone.
+/// The tags of a CreateBucket request, which s3s drops, as a standalone `Tagging` document.
 #[derive(Clone)]
 pub struct BucketTags(pub String);
 
@@ -42,8 +41,7 @@ pub struct BucketTags(pub String);
 #[derive(Clone)]
 pub struct BlockedEncryptionTypes(pub String);
 
-/// Whether a body that is not an object's bytes is a document of an operation that is there: keys to delete, a list of parts, the
-/// configuration of a bucket.
+/// Returns whether the body is the XML document of a supported operation: keys to delete, a list of parts, or a configuration. Only for requests that do not carry object data.
 pub fn is_document(parts: &Parts) -> bool {
     let query = parts.uri.query();
     let has_any = |names: &[&str]| Query::parse(query).is_some_and(|query| query.has_any(names));
@@ -57,10 +55,10 @@ pub fn is_document(parts: &Parts) -> bool {
     }
 }
 
-/// The document of a request as the library reads it. What digests and signatures are of is the body as it came.
+/// Reads the request's XML document, and normalises it for s3s. Digests and signatures are checked against the original bytes.
 pub async fn read(request: &mut S3Request<Body>) -> S3Result<Body> {
     let max_bytes = usize::try_from(XML_BYTES_MAX).unwrap_or(usize::MAX);
-    // What else may be wrong with it is answered where it is received.
+    // Other body errors are reported by the code that receives the body.
     let received = request.input.store_all_limited(max_bytes).await;
     let xml = received.map_err(|_| s3(SourceError::SignatureMismatch))?;
     if is_aws_chunked(&request.headers) {
@@ -82,7 +80,7 @@ pub async fn read(request: &mut S3Request<Body>) -> S3Result<Body> {
     Ok(document.into())
 }
 
-/// An encryption configuration without its blocked types, and these.
+/// Splits an encryption configuration into its `BlockedEncryptionTypes` and the rest.
 fn split_blocked_types(document: &[u8]) -> Option<(String, BlockedEncryptionTypes)> {
     let text = std::str::from_utf8(document)
         .ok()
@@ -92,7 +90,7 @@ fn split_blocked_types(document: &[u8]) -> Option<(String, BlockedEncryptionType
     Some(([before, after].concat(), BlockedEncryptionTypes(blocked.to_owned())))
 }
 
-/// Those in the configuration of a new bucket.
+/// Extracts the tags from a `CreateBucketConfiguration`.
 fn bucket_tags(document: &[u8]) -> Option<BucketTags> {
     let text = std::str::from_utf8(document).ok()?.strip_prefix("<CreateBucketConfiguration>")?;
     let (_, tags) = text.split_once("<Tags>")?;

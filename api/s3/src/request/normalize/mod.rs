@@ -1,16 +1,13 @@
-//! Requests that S3 takes and the library refuses, since it reads them more strictly:
+//! Normalises requests that S3 accepts but the stricter s3s rejects:
 //!
-//! - A `Range` that means nothing: malformed, reversed, several ranges, another unit. RFC 9110 (section 14.2) and S3 answer with the whole
-//!   object.
-//! - Empty `x-amz-*` headers, which mean nothing, and other spellings of values (the tables below).
-//! - Dates that are written otherwise ([`dates`]).
-//! - Documents that S3 reads otherwise ([`xml`]).
-//! - The source of a copy with a plus for a space ([`copy_source`]).
-//! - Text beyond ASCII in the headers that an object keeps, and such headers that come more than once.
+//! - An invalid `Range`: malformed, reversed, multiple ranges or another unit. RFC 9110 (section 14.2) and S3 respond with the whole object.
+//! - Empty `x-amz-*` headers, which are ignored, and alternative spellings of values (see the tables below).
+//! - Other date formats ([`dates`]).
+//! - XML documents that S3 parses more leniently ([`xml`]).
+//! - A copy source that uses `+` for a space ([`copy_source`]).
+//! - Non-ASCII text in headers that are stored with an object, and repeated headers of that kind.
 //!
-//! All that may be signed, so it cannot be changed before the signature was verified. So the library verifies the request as it came, hands
-//! it over here, and gets it back as it wants it and without its signature, with the user whose signature it was. Nobody else can name a
-//! user so: nothing that a client sends gets into a request's extensions.
+//! All of these may be signed, so they cannot be changed before verification. s3s first verifies the original request and routes it here. It is then normalised, stripped of its signature, and passed back to s3s with the verified requester in its extensions. That identity cannot be forged, because nothing that a client sends reaches a request's extensions.
 
 mod copy_source;
 pub mod dates;
@@ -30,7 +27,7 @@ use tenfour_ops::attributes::LOCK_UNTIL;
 use tenfour_ops::headers::{USER_PREFIX, is_stored};
 use tenfour_ops::requester::Requester;
 
-/// The date that [`dates`] cares for.
+/// Normalised by [`dates`], unlike the other stored headers.
 const EXPIRES_HEADER: &str = "expires";
 
 /// Returns the canonical spelling of a value, or `None` to leave it. An empty result removes a query parameter.
@@ -62,12 +59,12 @@ fn remove_if_empty(value: &str) -> Option<String> {
     value.is_empty().then(String::new)
 }
 
-/// Whether an `x-amz-*` header counts even without a value. Metadata may be empty, and without the others a PUT would store an empty object.
+/// Returns whether an `x-amz-*` header is significant even when empty. User metadata may be empty, and dropping the others would make a PUT store an empty object.
 pub fn keeps_empty_value(name: &str) -> bool {
     name.starts_with(USER_PREFIX) || name == "x-amz-copy-source" || name.contains("rdma")
 }
 
-/// The headers as operations and policies read them; `None` if that is how they were sent.
+/// Returns the headers in the form that operations and policies read, or `None` if they already have it.
 pub fn canonical(headers: &HeaderMap) -> Option<HeaderMap> {
     // `Some(None)` removes the header.
     let change = |name: &HeaderName, value: &HeaderValue| {
@@ -85,20 +82,20 @@ pub fn canonical(headers: &HeaderMap) -> Option<HeaderMap> {
     Some(headers.iter().filter_map(apply_changes).collect())
 }
 
-/// Marks such a request.
+/// Request extension that marks a request for normalisation.
 #[derive(Clone)]
 struct Changes {
-    /// Headers that get another value, or go.
+    /// Headers to replace, or to remove if the value is `None`.
     headers: Vec<(HeaderName, Option<HeaderValue>)>,
-    /// Whether the body is a document.
+    /// Whether the body is an XML document.
     has_document: bool,
 }
 
-/// The [`canonical`] headers: an object keeps these, whatever the library makes of them.
+/// The [`canonical`] headers. These are stored with an object, rather than the ones that s3s sees.
 #[derive(Clone)]
 struct AsSent(HeaderMap);
 
-/// Marks a request that the library might refuse and S3 takes. `has_document` says that its body is XML.
+/// Marks a request for normalisation if S3 would accept it but s3s might not. `has_document` means that its body is XML.
 pub fn mark(parts: &mut request::Parts, has_document: bool) {
     let mut headers = dates::changes(&parts.headers);
     headers.extend(copy_source::change(&parts.headers));
@@ -117,11 +114,11 @@ pub fn mark(parts: &mut request::Parts, has_document: bool) {
     }
 }
 
-/// Headers for an object to keep that the library would refuse. What is kept is read from those that were sent.
+/// Returns the stored headers that s3s would reject. They can be hidden from s3s, because the stored values come from `AsSent`.
 fn unparsable_headers(headers: &HeaderMap) -> impl Iterator<Item = HeaderName> {
     let is_unparsable = |name: &&HeaderName| {
         let mut values = headers.get_all(*name).iter();
-        // It takes words in metadata apart too, and refuses what only looks like one.
+        // s3s also decodes RFC 2047 encoded words in metadata, and rejects text that only resembles one.
         let is_plain = |value: &HeaderValue| value.to_str().is_ok_and(|text| !text.contains("=?"));
         !values.next().is_some_and(is_plain) || values.next().is_some()
     };
@@ -129,26 +126,26 @@ fn unparsable_headers(headers: &HeaderMap) -> impl Iterator<Item = HeaderName> {
     kept.filter(is_unparsable).cloned()
 }
 
-/// Whether there is a range that means nothing.
+/// Returns whether the request has an invalid `Range` header.
 fn has_invalid_range(headers: &HeaderMap) -> bool {
     let mut ranges = headers.get_all(RANGE).iter();
     let (first, second) = (ranges.next(), ranges.next());
-    // The library reads a suffix of no digits as one of no bytes.
+    // s3s parses `bytes=-` as a suffix of zero bytes.
     let is_valid = |text: &str| text.is_empty() || (text != "bytes=-" && Range::parse(text).is_ok());
     first.is_some_and(|first| second.is_some() || !first.to_str().is_ok_and(is_valid))
 }
 
-/// The headers of a request as the client sent them.
+/// Returns the request's headers as the client sent them.
 pub fn as_sent<T>(request: &S3Request<T>) -> &HeaderMap {
     request.extensions.get::<AsSent>().map_or(&request.headers, |sent| &sent.0)
 }
 
-/// The same, when the request was changed for the library.
+/// Returns the headers as the client sent them, if the request was normalised.
 pub fn sent(extensions: &Extensions) -> Option<HeaderMap> {
     extensions.get::<AsSent>().map(|sent| sent.0.clone())
 }
 
-/// Answers them by a service that finds no signature in them.
+/// An s3s route that normalises marked requests, and forwards them to the inner service without their signature.
 pub struct Normalized(pub S3Service);
 
 #[async_trait::async_trait]
@@ -157,7 +154,7 @@ impl S3Route for Normalized {
         extensions.get::<Changes>().is_some()
     }
 
-    /// Who signed nothing is decided about like everybody, by the service that answers.
+    /// Allows anonymous requests too: the inner service authorises every request.
     async fn check_access(&self, _: &mut S3Request<Body>) -> S3Result<()> {
         Ok(())
     }
@@ -204,7 +201,7 @@ fn apply_changes(mut headers: HeaderMap, changes: Vec<(HeaderName, Option<Header
     headers
 }
 
-/// The replacement for a `name=value` pair of a query that s3s would reject; empty to remove it.
+/// Returns the replacement for a query pair that s3s would reject. An empty string removes the pair.
 fn rewrite_parameter(pair: &str) -> Option<String> {
     let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
     let (_, rewrite) = PARAMETERS.iter().find(|(known, _)| *known == name)?;
@@ -215,7 +212,7 @@ fn rewrite_parameter(pair: &str) -> Option<String> {
     }
 }
 
-/// The URI without a signature, and with its parameters as the library wants it.
+/// Returns the URI without signature parameters, and with the other parameters normalised.
 pub fn strip_signature(uri: &Uri) -> Option<Uri> {
     let is_signature = |pair: &&str| {
         let name = pair.split('=').next().unwrap_or_default();

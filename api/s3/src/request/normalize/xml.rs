@@ -1,7 +1,6 @@
-//! Reads the XML of a request, and rewrites it for the S3 library: elements without prefixes and attributes, and text as it is.
+//! Parses request XML and rewrites it for s3s: strips namespace prefixes and attributes, and preserves text.
 //!
-//! Lenient where there is one meaning only: characters that XML 1.0 excludes are taken, raw and as references, since keys have them and clients
-//! send them; a byte order mark and UTF-16 are; and whitespace around numbers, flags and ETags. What has no certain meaning is refused.
+//! The parser is lenient where the meaning is unambiguous. It accepts characters that XML 1.0 excludes, raw or as references, because keys contain them and clients send them. It also accepts a byte order mark, UTF-16, and whitespace around numbers, booleans and ETags. Anything ambiguous is rejected.
 
 use super::dates;
 use crate::errors::{self, Rejection};
@@ -15,7 +14,7 @@ use std::borrow::Cow;
 use std::fmt::Display;
 use tenfour_ops::transient::TransientKind;
 
-/// A document may become so long, bytes: an `&` in CDATA becomes five.
+/// Maximum size of the rewritten document, which can grow: each `&` in CDATA becomes five bytes.
 const OUTPUT_BYTES_MAX: usize = 8 << 20;
 /// Root elements that older SDKs name after the type or the parameter, and the names that s3s expects.
 const ROOTS: [(&str, &str); 10] = [
@@ -31,7 +30,7 @@ const ROOTS: [(&str, &str); 10] = [
     ("ObjectLockRetention", "Retention"),
 ];
 
-/// The document as the library reads it.
+/// Rewrites a document in the form that s3s parses.
 pub fn normalize(xml: &[u8]) -> Result<Bytes, Rejection> {
     let text = decode_text(xml)?;
     let mut reader = Reader::from_str(&text);
@@ -62,7 +61,7 @@ fn malformed(reason: impl Display) -> Rejection {
     )
 }
 
-/// UTF-8, or UTF-16 with its mark.
+/// Decodes UTF-8, or UTF-16 with a byte order mark.
 fn decode_text(xml: &[u8]) -> Result<Cow<'_, str>, Rejection> {
     let utf16 = |rest: &[u8], unit: fn([u8; 2]) -> u16| {
         let (pairs, odd) = rest.as_chunks::<2>();
@@ -77,7 +76,7 @@ fn decode_text(xml: &[u8]) -> Result<Cow<'_, str>, Rejection> {
     text.ok_or_else(|| malformed("it is not valid UTF-8"))
 }
 
-/// What a reference stands for: one of the five names, or a number, that of a character which XML 1.0 excludes too.
+/// Resolves one of the five predefined entities or a numeric reference, including characters that XML 1.0 excludes.
 fn resolve_entity(name: &str) -> Result<Cow<'static, str>, Rejection> {
     let number = name.strip_prefix('#').and_then(|number| match number.strip_prefix('x') {
         Some(digits) => u32::from_str_radix(digits, 16).ok(),
@@ -88,13 +87,13 @@ fn resolve_entity(name: &str) -> Result<Cow<'static, str>, Rejection> {
     known.ok_or_else(|| malformed(format!("unknown entity &{name};")))
 }
 
-/// What was read, and is written.
+/// Builds the normalised document from parser events.
 #[derive(Default)]
 struct DocumentWriter {
     output: Option<Writer<Vec<u8>>>,
     depth: usize,
     text: String,
-    /// Whether the innermost open element has no others in it.
+    /// Whether the innermost open element has no child elements.
     is_leaf: bool,
 }
 
@@ -156,7 +155,7 @@ impl DocumentWriter {
     }
 }
 
-/// The name as the library knows it.
+/// Validates an element name, and maps legacy root names to those that s3s expects.
 fn name(local: &[u8], is_root: bool) -> Result<String, Rejection> {
     let name = std::str::from_utf8(local).map_err(malformed)?;
     if name.is_empty() || !name.chars().all(|letter| letter.is_alphanumeric() || "-_.".contains(letter)) {
@@ -166,7 +165,7 @@ fn name(local: &[u8], is_root: bool) -> Result<String, Rejection> {
     Ok(renamed.map_or(name, |(_, new)| *new).to_owned())
 }
 
-/// The content of an element that has no others, as the library wants it. Only names may begin or end with a space.
+/// Normalises a leaf element's text for s3s. Surrounding whitespace is kept only in free text, such as keys.
 fn value(name: &str, text: String) -> Result<String, Rejection> {
     let token = text.trim();
     let invalid = |what: &str| Err(malformed(format!("{token:?} in <{name}> is {what}")));
@@ -182,7 +181,7 @@ fn value(name: &str, text: String) -> Result<String, Rejection> {
             "false" | "0" => Ok("false".to_owned()),
             _ => invalid("neither true nor false"),
         },
-        // The library takes the digits at the beginning for the number.
+        // s3s would parse the leading digits and ignore the rest.
         "PartNumber"
         | "Size"
         | "Days"
@@ -286,7 +285,7 @@ mod tests {
     }
 
     proptest! {
-        /// What is listed can be given back: in a request, as it stands in an answer.
+        /// A key from a listing can be sent back in a request exactly as it appeared in the response.
         #[test]
         fn every_text_comes_back(text in "(\\PC|\\p{Cc}|[<&>\"'\\]\u{fffe}\u{ffff}\u{2028}]){0,20}") {
             let escaped = quick_xml::escape::escape(text.as_str());

@@ -1,4 +1,4 @@
-//! How a node leaves the cluster once nothing needs it, and the plan of `tenfour up` with it.
+//! Removes a drained node from the cluster, and from the plan of `tenfour up`.
 
 use super::{POLL_INTERVAL, wait_until_empty};
 use anyhow::Result;
@@ -9,7 +9,7 @@ use tenfour_report::node_actions::{self, NodeActionError, is_leaving, targets_of
 use tenfour_types::{NodeId, TargetId};
 use tokio::time::sleep;
 
-/// Takes out a node that nothing needs; one that is on its way out is waited for, if that is wanted.
+/// Removes a node that nothing depends on. With `wait`, first waits for a drain in progress to finish.
 pub(super) async fn remove(
     metadata: &Metadata,
     cluster: &ClusterArguments,
@@ -38,7 +38,7 @@ pub(super) async fn remove(
     Ok(())
 }
 
-/// Waits, if that is wanted, until none of the node's targets holds a shard for another one.
+/// Fails, or with `wait` waits, while any of the node's targets holds a shard whose home is elsewhere.
 async fn wait_for_no_displaced_shards(
     metadata: &Metadata,
     node: NodeId,

@@ -1,7 +1,6 @@
-//! `tenfour admin node`: a cluster grows and shrinks.
+//! `tenfour admin node`: grows and shrinks a cluster.
 //!
-//! Each command gives one order ([`tenfour_report::node_actions`]) and says what follows from it; the cluster does the rest by itself, and `tenfour status`
-//! shows how far it is. What is done here beside that is to start and stop processes that `tenfour up` runs, and to wait.
+//! Each command submits one action ([`crate::report::node_actions`]) and prints its consequences. The cluster then does the work in the background, and `tenfour status` shows the progress. This module also starts and stops node processes under `tenfour up`, and implements `--wait`.
 
 mod leave;
 
@@ -16,7 +15,6 @@ use tenfour_report::rebalancing::{self, pending_nodes};
 use tenfour_types::{NodeId, Scaled};
 use tokio::time::{Instant, sleep};
 
-/// How often a command that waits looks again.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Subcommands of `tenfour admin node`.
@@ -167,7 +165,7 @@ async fn add(
     Ok(())
 }
 
-/// Has `tenfour up` start more nodes, and waits until they have registered.
+/// Asks `tenfour up` to start more nodes, and waits until they have registered.
 async fn start(metadata: &Metadata, cluster: &ClusterArguments, count: u32) -> Result<Vec<NodeId>> {
     let nodes: Vec<NodeId> = add_nodes(&cluster.data, count)?.into_iter().map(NodeId).collect();
     let deadline = Instant::now() + READY_TIMEOUT.scaled();
@@ -205,7 +203,7 @@ async fn replace(
     Ok(())
 }
 
-/// Waits until no slot names a target of the node; an error when it is not to be empty, or not any more.
+/// Waits until no slot references a target of the node. Fails if the node is not draining, or its drain is cancelled.
 async fn wait_until_empty(metadata: &Metadata, node: NodeId) -> Result<()> {
     wait_until(metadata, |map| {
         let slots = map.slots_referencing(&targets_of(map, node));
@@ -222,7 +220,7 @@ async fn wait_until_empty(metadata: &Metadata, node: NodeId) -> Result<()> {
     Ok(())
 }
 
-/// Waits until every slot is whole where it belongs.
+/// Waits until no slots are moving or due to move.
 async fn wait_until_balanced(metadata: &Metadata) -> Result<()> {
     wait_until(metadata, |map| Ok(map.slots_moving() + pending_slots(map))).await?;
     println!("rebalancing is complete");

@@ -1,4 +1,4 @@
-//! Which backup is restored: they are shown, and the newest one that can be is chosen, unless the cluster was founded twice.
+//! Lists the metadata backups and selects the one to restore: the newest restorable one, unless the cluster was bootstrapped twice.
 
 use anyhow::{Result, anyhow, bail};
 use std::time::SystemTime;
@@ -8,16 +8,16 @@ use tenfour_node::offline_recovery::FoundBackup;
 use tenfour_ops::dates::{iso_date, parse_iso_date};
 use tenfour_report::units::{ByteSize, Period, age};
 
-/// Which backups count.
+/// Restricts which backups may be selected.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(super) struct BackupFilter {
-    /// The one of this number.
+    /// Only the backup with this number.
     pub(super) number: Option<u64>,
-    /// Those that were taken at this time or before, milliseconds since 1970.
+    /// Only backups taken at or before this time, in milliseconds since the Unix epoch.
     pub(super) before_ms: Option<u64>,
 }
 
-/// A moment as operators write it: a time such as 2026-12-24T09:30:00Z, or how long ago it was.
+/// Parses a timestamp such as 2026-12-24T09:30:00Z, or an age such as 90min, into milliseconds since the Unix epoch.
 pub(super) fn parse_time(text: &str) -> Result<u64> {
     if let Some(ms) = parse_iso_date(text) {
         return Ok(ms);
@@ -35,7 +35,7 @@ fn complete_backups(found: &[FoundBackup]) -> impl Iterator<Item = &Backup> {
     found.iter().filter_map(|found| found.backup.as_ref().ok())
 }
 
-/// Shows which backups there are.
+/// Prints the backups as a table.
 pub(super) fn list(found: &[FoundBackup]) {
     let chains = Chains::new(complete_backups(found));
     let row = |found: &FoundBackup| match &found.backup {
@@ -59,10 +59,9 @@ pub(super) fn list(found: &[FoundBackup]) {
     table::print(&["backup", "taken", "", "size", "holds", "state"], &rows);
 }
 
-/// The newest one that can be restored, of those that count, with all that it needs. Newer ones that cannot be are told.
+/// Returns the chain of the newest restorable backup that matches the filter, and prints why any newer ones cannot be used.
 ///
-/// A cluster that was founded a second time, over disks that hold backups of the first, numbered its own from 1 again: where numbers and times do
-/// not agree on which is the newest, nobody but the operator can say.
+/// A cluster that was bootstrapped again over disks with old backups numbers its own from 1. If numbers and times disagree on which backup is the newest, this fails, and the operator must choose.
 pub(super) fn choose(found: &[FoundBackup], filter: BackupFilter) -> Result<Chain> {
     let matches_filter = |backup: &Backup| {
         filter.number.is_none_or(|number| number == backup.catalogue.number)
@@ -73,7 +72,7 @@ pub(super) fn choose(found: &[FoundBackup], filter: BackupFilter) -> Result<Chai
         .filter(|backup| matches_filter(backup) && chains.chain_to(backup.catalogue.number).is_ok());
     let restorable: Vec<&Backup> = restorable.collect();
     let first = restorable.iter().max_by_key(|backup| backup.catalogue.number);
-    // A full backup may have a higher number than an increment that was cut later. In one series, the log says which is the newest.
+    // A full backup can have a higher number than an incremental one taken later. Within a series, the applied log indexes determine the newest.
     let log_position = |backup: &Backup| {
         let applied = backup.catalogue.parts.iter().map(|part| u128::from(part.applied));
         (applied.sum::<u128>(), backup.catalogue.number)
@@ -140,7 +139,7 @@ mod tests {
     use tenfour_node::offline_recovery::IncompleteBackup;
     use tenfour_types::{ClusterId, MetaGroupId};
 
-    /// Backups by number, with the time at which those that are whole were taken.
+    /// Runs `choose` on `(number, taken_ms)` pairs; `None` means that the backup is incomplete.
     fn choose_from(backups: &[(u64, Option<u64>)], requested: Option<u64>) -> Result<u64> {
         let found = |&(number, taken_ms): &(u64, Option<u64>)| {
             let catalogue =
@@ -165,7 +164,7 @@ mod tests {
         assert_eq!(choose_from(&bootstrapped_twice, Some(502)).unwrap(), 502);
     }
 
-    /// A backup of one index group that was cut at this log index; an increment when it follows on another one.
+    /// A backup of one index group at log index `applied`; incremental if `parent` is given.
     fn backup(number: u64, applied: u64, parent: Option<(u64, u64)>) -> FoundBackup {
         let part = GroupSnapshot { group: MetaGroupId(1), applied, first_chunk: 1, chunks: 1, bytes: 1 };
         let catalogue =

@@ -1,4 +1,4 @@
-//! Replicas that answer while others are about to be founded in their place: then nothing may be lost at all.
+//! Checks for running replicas before a restore replaces them: if they form a majority, nothing is lost and no restore is needed.
 
 use anyhow::{Result, bail};
 use std::collections::{BTreeMap, BTreeSet};
@@ -7,16 +7,15 @@ use tenfour_metadata::restore::{Survivor, running_replicas};
 use tenfour_metadata_client::{GroupStatus, MetadataConfig, MetadataStatus, ReplicaStatus};
 use tenfour_types::HostPort;
 
-/// What is about to be founded.
+/// The source of the restored metadata.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum RestoreSource {
     Backup,
-    /// The replica of this host.
+    /// This host's replica.
     Replica,
 }
 
-/// The replicas of the cluster that answer, but for the one at `own`. Refuses when they can go on by themselves. Those that have moved are not where
-/// the file has them: `section` names the places where replicas were seen last.
+/// Returns the replicas that respond. Fails if the one at `own_address` is running, or if the others make this restore unnecessary. `section` supplies the last known addresses, since replicas may have moved since the configuration file was written.
 pub(super) async fn responding_replicas(
     section: &ClusterSection,
     peers: &BTreeMap<u64, HostPort>,
@@ -40,13 +39,13 @@ fn check_status(
     if status.replicas.iter().any(|(address, _)| Some(address) == own_address) {
         bail!("this host's replica is running; stop it first (`systemctl stop tenfour@meta`)");
     }
-    // Who knows of no voters has an empty folder, and waits.
+    // A replica that knows no voters has an empty directory and is waiting to join.
     let is_member =
         |replica: &ReplicaStatus| replica.groups.iter().any(|group: &GroupStatus| !group.voters.is_empty());
     let replicas = status.replicas.into_iter().map(|(_, replica)| replica).filter(is_member);
-    // One that has several addresses answers several times.
+    // Deduplicate: a replica with several addresses responds once per address.
     let members: BTreeMap<u64, ReplicaStatus> = replicas.map(|replica| (replica.replica, replica)).collect();
-    // Not all who answer vote in each group.
+    // Not every responding replica is a voter in every group.
     let is_majority_with = |extra: usize| {
         let mut groups = members.values().flat_map(|replica| &replica.groups);
         groups.all(|group| {
@@ -72,7 +71,7 @@ fn check_status(
     Ok(members.into_values().collect())
 }
 
-/// Refuses to take what a replica has when another one that answers has more.
+/// Fails if a responding replica has a longer log than `survivor` in any group.
 pub(super) fn reject_if_behind(survivor: &Survivor, responding_replicas: &[ReplicaStatus]) -> Result<()> {
     for (group, end) in survivor.log_ends() {
         let is_ahead = |other: &&ReplicaStatus| {
@@ -93,7 +92,7 @@ mod tests {
     use super::*;
     use tenfour_types::MetaGroupId;
 
-    /// Who answers, of so many voters, and whether the one at our own address is among them.
+    /// Runs `check_status` with `replicas` responding, in a group of `voters` voters.
     fn check_with(
         replicas: &[u64],
         voters: u64,
@@ -113,7 +112,7 @@ mod tests {
         };
         let status =
             |replica, voters| (address(replica), ReplicaStatus { replica, groups: vec![group(voters)] });
-        // One more waits with an empty folder.
+        // Replica 77 has an empty directory and is waiting to join.
         let replicas = replicas.iter().map(|replica| status(*replica, voters)).chain([status(77, 0)]);
         let status = MetadataStatus { replicas: replicas.collect(), unreachable: Vec::new() };
         check_status(status, Some(&address(own_address)), source)

@@ -1,7 +1,6 @@
-//! `tenfour admin restore-metadata`: a cluster whose metadata is lost, brought back from a backup on its nodes' disks, or from the one replica that is left.
+//! `tenfour admin restore-metadata`: restores lost metadata from a backup on the nodes' disks, or from the last surviving replica.
 //!
-//! It wires what reads the disks (`tenfour_node::offline_recovery`) to what founds replicas (`tenfour_metadata::restore`), and says what it finds. Of a
-//! cluster of this machine nothing runs meanwhile: its folder is locked, and every target is. Of one of machines the nodes run, and no replica.
+//! Connects the disk reader (`tenfour_node::offline_recovery`) to the replica builder (`tenfour_metadata::restore`), and reports the result. A single-machine cluster must be stopped: its directory and all targets are locked. In a multi-host cluster, the nodes run but the replicas do not.
 
 mod choice;
 mod live_replicas;
@@ -73,32 +72,32 @@ pub struct RestoreArguments {
     list: bool,
 }
 
-/// How the disks are read.
+/// How the nodes' disks are accessed.
 enum DiskSource {
     Directories(Vec<PathBuf>),
     Nodes(Vec<NodeAddress>),
-    /// Not at all.
+    /// `--skip-disks`.
     Skipped,
 }
 
-/// What is restored, and where.
+/// What to restore, and where.
 struct RestoreJob {
     section: ClusterSection,
-    /// Those that are built here.
+    /// Replicas that this command builds.
     replicas: BTreeMap<u64, ReplicaLocation>,
-    /// Those that join them later.
+    /// Replicas that will join them later.
     others: BTreeMap<u64, HostPort>,
     shards: DiskSource,
-    /// Where the ids of stripes go that the restored state and the disks do not agree on.
+    /// File that lists the stripes on which the restored state and the disks disagree.
     report: PathBuf,
     /// The master keys of this machine's gateways.
     masters: Option<MasterKeys>,
-    /// What to do when all is done.
+    /// Instructions to print after the restore.
     next_steps: String,
     lock: Option<StoppedCluster>,
 }
 
-/// Restores the metadata, or says why not.
+/// Runs `tenfour admin restore-metadata`.
 pub async fn run(arguments: RestoreArguments) -> Result<()> {
     let job = match &arguments.config {
         Some(config) => plan::for_multi_host_cluster(&arguments, config).await?,
@@ -108,9 +107,9 @@ pub async fn run(arguments: RestoreArguments) -> Result<()> {
 }
 
 impl RestoreJob {
-    /// Blocks.
+    /// Blocking; do not call from an async task.
     fn run(&self, arguments: &RestoreArguments) -> Result<()> {
-        // What was left of a restoration from a backup is older than the replica that is to be taken now.
+        // With `--from-replica`, do not resume an interrupted restore from a backup: its state is older than the replica's.
         let is_requested =
             |interrupted: &Restored| arguments.from_replica.is_none() || interrupted.is_from_replica();
         if !arguments.list
@@ -163,10 +162,10 @@ impl RestoreJob {
         Ok(())
     }
 
-    /// Whether the cluster went on without the replicas that were left beside their places, and was backed up since: others have begun again meanwhile.
+    /// Returns whether a backup was taken after an interrupted restore built these replicas. If so, the cluster has since run without them, and they are stale.
     fn is_superseded(&self, interrupted: &Restored) -> Result<bool> {
         let completed_ms = interrupted.completed_ms()?;
-        // Who cannot look at the disks finishes what there is.
+        // If the disks cannot be read, finish the interrupted restore.
         let Ok(Some(disks)) = self.disks() else { return Ok(false) };
         let found = disks.backups();
         let mut complete = found.iter().filter_map(|found| found.backup.as_ref().ok());
@@ -213,8 +212,7 @@ impl RestoreJob {
         Ok(())
     }
 
-    /// Who joins the replica that goes on alone. It knows the members better than a file does that was written before they moved: refuses where some of
-    /// them answer that can go on without it, or have more.
+    /// Returns the replicas that must rejoin the survivor. Uses the survivor's membership, since the configuration file may be out of date. Fails if running replicas form a majority with the survivor, or are ahead of it.
     fn joining_replicas(&self, survivor: &Survivor) -> Result<BTreeMap<u64, HostPort>> {
         if self.lock.is_some() {
             return Ok(BTreeMap::new());
@@ -230,7 +228,7 @@ impl RestoreJob {
         Ok(others)
     }
 
-    /// Builds the replicas, and says where it is noted what disks and state do not agree on.
+    /// Builds the replicas. Also returns the comparison with the disks, and the path of the file that lists the mismatches.
     fn build(
         &self,
         state: RestoreFrom<'_>,
@@ -282,7 +280,7 @@ impl RestoreJob {
         Ok(Some(Arc::new(disks)))
     }
 
-    /// Before hours are spent on it.
+    /// Checked up front, since a restore can take hours.
     fn check_destinations_empty(&self) -> Result<()> {
         for ReplicaLocation { dir, .. } in self.replicas.values() {
             if !is_vacant(dir)? {
@@ -292,12 +290,12 @@ impl RestoreJob {
         Ok(())
     }
 
-    /// A replica that was started on a host without metadata has left an empty store there, which nobody needs.
+    /// Accepts the empty store that a replica leaves when it is started on a host without metadata.
     fn check_no_metadata_in(&self, dir: &Path) -> Result<()> {
         if self.lock.is_none() && is_uninitialised(dir)? { Ok(()) } else { Err(metadata_exists_error(dir)) }
     }
 
-    /// Puts the replicas into their places. Whatever is there is moved aside, if that is wanted: not before the new ones are whole.
+    /// Moves the completed replicas into place. Existing data is moved aside only now that they are complete; real metadata only if `replace` is set.
     fn publish(&self, restored: Restored, replace: bool) -> Result<()> {
         for dir in restored.occupied_dirs()? {
             if !replace {

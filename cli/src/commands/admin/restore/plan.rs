@@ -1,4 +1,4 @@
-//! What is to be restored, and where: a cluster of this machine, or one of machines, of which this is one that keeps metadata.
+//! Builds the `RestoreJob` for a single-machine cluster, or for a metadata host of a multi-host cluster.
 
 use super::live_replicas::{self, RestoreSource};
 use super::{DiskSource, RestoreArguments, RestoreJob};
@@ -20,7 +20,7 @@ use tenfour_rdma::{Endpoint, Fabric};
 use tenfour_types::HostPort;
 use tenfour_types::shard_service::Topology;
 
-/// A cluster of `tenfour up`.
+/// Plans the restore of a cluster created by `tenfour up`.
 pub(super) fn for_local_cluster(arguments: &RestoreArguments) -> Result<RestoreJob> {
     let root = &arguments.data;
     let section = cluster_section_of(root)?;
@@ -50,7 +50,7 @@ pub(super) fn for_local_cluster(arguments: &RestoreArguments) -> Result<RestoreJ
     })
 }
 
-/// A cluster of machines: into the folder of the replica that this one has, or all replicas into a folder from which they are taken to theirs.
+/// Plans the restore of a multi-host cluster: either this host's replica in place, or, with `--into`, all replicas in one directory, to be copied to their hosts.
 pub(super) async fn for_multi_host_cluster(arguments: &RestoreArguments, path: &Path) -> Result<RestoreJob> {
     let mut file: MetaFile = config::read_process_config(path, arguments.host.as_deref())?;
     file.cluster.add_known_replicas(path);
@@ -62,7 +62,7 @@ pub(super) async fn for_multi_host_cluster(arguments: &RestoreArguments, path: &
     let configured = file.peers.iter().map(parse_peer).collect::<Result<BTreeMap<u64, HostPort>>>()?;
     let own_address = configured.get(&file.id).cloned().unwrap_or_else(|| file.listen.clone());
     let (shards, topology) = find_disks(arguments, path, &file.cluster).await?;
-    // Replicas that still run are looked for at every address that they ever had.
+    // Probe both current and configured addresses for replicas that are still running.
     file.cluster.metadata.extend(configured.values().cloned());
     if topology.is_none() && !arguments.skip_disks {
         eprintln!(
@@ -160,12 +160,12 @@ fn format_replicas(replicas: &BTreeMap<u64, HostPort>) -> String {
     replicas.iter().map(|(id, address)| format!("{id} at {address}")).collect::<Vec<_>>().join(", ")
 }
 
-/// All that is restored will belong to who runs this.
+/// Fails if `path` belongs to another user: restored files are owned by the user who runs this command.
 fn check_file_owner(path: &Path) -> Result<()> {
     let existing = path.ancestors().find_map(|ancestor| Some((ancestor, ancestor.metadata().ok()?)));
     let Some((existing, found)) = existing else { return Ok(()) };
     let (owner, user) = (found.uid(), geteuid().as_raw());
-    // A folder that is missing may be made by anybody who can, but for the superuser, who can everywhere.
+    // If the directory does not exist yet, any user with permission may create it, except root, who has permission everywhere.
     if owner != user && (existing == path || user == 0) {
         bail!(
             "{} is owned by user {owner}, who could not start the metadata service if user {user} restored it; run this as user {owner}",
@@ -195,12 +195,12 @@ fn nodes(arguments: &RestoreArguments, path: &Path) -> Result<Vec<NodeAddress>> 
     let mut addresses = Vec::new();
     for host in shared.hosts.iter().filter(|host| host.roles().any(|role| role == "node")) {
         let file: NodeFile = shared.process_config(host, "node")?.try_into()?;
-        // Which ports `auto` stands for is known on that host alone.
+        // Only the host itself knows which interfaces `auto` selects.
         let listen = file.listen.iter().map(|resolve| match resolve.strip_prefix("auto:").map(str::parse) {
             Some(Ok(port)) => host.endpoint(port),
             _ => resolve.clone(),
         });
-        // One that cannot be reached from here is told of like one that does not answer.
+        // An unresolvable node is reported like an unresponsive one.
         let endpoints = endpoints(&listen.collect::<Vec<_>>()).unwrap_or_default();
         addresses.push(NodeAddress::new(host.name.clone(), endpoints));
     }

@@ -1,4 +1,4 @@
-//! What a restoration has found: in words, and in a file with a line for each stripe that state and disks do not agree on.
+//! Reports the result of a restore: a summary, and a file with one line for each stripe on which the restored state and the disks disagree.
 
 use anyhow::{Context, Result};
 use std::fs::File;
@@ -9,14 +9,14 @@ use tenfour_kms::master::MasterKeys;
 use tenfour_metadata::restore::{Comparison, Mismatch};
 use tenfour_report::units::ByteSize;
 
-/// The file.
+/// The file that lists mismatched stripes.
 pub(super) struct DifferenceLog {
     path: PathBuf,
     out: BufWriter<File>,
 }
 
 impl DifferenceLog {
-    /// Begins it there, or, where its folder is another user's, among the temporary files.
+    /// Creates the file at `path`, or in the temporary directory if that fails (the directory may belong to another user).
     pub(super) fn create(path: &Path) -> Result<Self> {
         let name = path.file_name().unwrap_or_default();
         let candidates = [path.to_owned(), std::env::temp_dir().join(name)];
@@ -32,7 +32,7 @@ impl DifferenceLog {
             .with_context(|| format!("failed to write {}", path.display()))
     }
 
-    /// What cannot be written is said at the end: the restoration goes on.
+    /// A write error does not stop the restore; `finish` reports it.
     pub(super) fn record(&mut self, mismatch: &Mismatch) {
         let _ = match mismatch {
             Mismatch::Unreadable(stripe) => writeln!(self.out, "unreadable {stripe}"),
@@ -40,14 +40,14 @@ impl DifferenceLog {
         };
     }
 
-    /// Where it is, once all is in it.
+    /// Flushes the file and returns its path.
     pub(super) fn finish(mut self) -> Result<PathBuf> {
         self.out.flush().context("failed to write the complete list of stripes")?;
         Ok(self.path)
     }
 }
 
-/// What the restored state, such as `the backup`, does not know, and what it knows and is gone.
+/// Prints how the disks differ from the restored state. `state` names it, such as `the backup`.
 pub(super) fn print_comparison(compared: &Comparison, state: &str, differences: &Path) {
     let Comparison { stripes, unreadable, moved_shards, newer, newer_bytes, .. } = compared;
     println!(
@@ -67,7 +67,7 @@ pub(super) fn print_comparison(compared: &Comparison, state: &str, differences: 
     }
 }
 
-/// Whether the encryption keys are back, and can be opened.
+/// Prints whether the encryption keys were restored and can be unwrapped.
 pub(super) fn print_key_status(compared: &Comparison, masters: Option<&MasterKeys>) {
     if let Some(keys) = keys::describe_restored(&compared.config, masters) {
         println!("{keys}");

@@ -1,4 +1,4 @@
-//! What runs where the stand-in for a card is; see the module above.
+//! Tests that run with the mock RDMA card; see the parent module.
 
 use super::super::{DC, TOKEN, ok, outcome, put, read_over_http, upload, with_bucket};
 use super::CLIENT;
@@ -18,20 +18,20 @@ use tenfour_api_rdma::token::TokenConfig;
 use tenfour_rdma::Tunables;
 use tenfour_s3::HttpConfig;
 
-/// cuObject's key, where nobody chose another.
+/// cuObject's default DC key.
 const KEY: &str = "0xffeeddcc";
 const MEMORY_BYTES: usize = 32 << 20;
 
 async fn start(tokens: TokenConfig) -> ModelServer {
     let model = Model::default();
     model.add_user(ALICE.0, ALICE.1, false);
-    // What does not answer is given up soon.
+    // Use a short timeout for unresponsive peers.
     let tunables = Tunables { operation_timeout: Duration::from_secs(1), ..Tunables::default() };
     let tokens = TokenConfig { memory_bytes: MEMORY_BYTES, tunables, ..tokens };
     with_bucket(ModelServer::with_model(model, HttpConfig { tokens, ..HttpConfig::default() }).await).await
 }
 
-/// Everything that clients held is back.
+/// Waits until all client sessions and their memory are released.
 async fn wait_until_empty(world: &ModelServer) {
     for _ in 0..3000 {
         if world.tokens.session_count() == 0 && world.tokens.used_bytes() == 0 {
@@ -42,7 +42,7 @@ async fn wait_until_empty(world: &ModelServer) {
     panic!("{} bytes are held", world.tokens.used_bytes());
 }
 
-/// A process with memory that a descriptor leads to.
+/// A client process with registered memory, and the descriptor for it.
 struct Client {
     process: Child,
     stdout: BufReader<ChildStdout>,
@@ -69,7 +69,7 @@ impl Client {
         Self::start(bytes, KEY)
     }
 
-    /// Has it do something; how many initiators were made, and how often one was reset, by then.
+    /// Sends a command. Returns the number of initiators created and of initiator resets so far.
     fn command(&mut self, instruction: &str) -> (u32, u32) {
         writeln!(self.process.stdin.as_ref().unwrap(), "{instruction}").unwrap();
         let mut line = String::new();
@@ -82,14 +82,14 @@ impl Client {
         std::fs::read(self.memory.path()).unwrap()
     }
 
-    /// The descriptor with another field.
+    /// Returns the descriptor with one field replaced.
     fn token_with(&self, field: usize, value: &str) -> String {
         let mut fields: Vec<&str> = self.token.split(':').collect();
         fields[field] = value;
         fields.join(":")
     }
 
-    /// In order: nothing of the card is left.
+    /// Stops the client, which fails if it leaked any card resources.
     fn stop(mut self) {
         drop(self.process.stdin.take());
         assert!(self.process.wait().unwrap().success());
@@ -108,7 +108,7 @@ fn assert_served(response: &TestResponse, reply: &str, bytes: usize) {
     assert!(response.body.as_ref().unwrap().is_empty());
 }
 
-/// Clients take it for what it is, and go on over HTTP.
+/// Asserts that the descriptor is declined in a way that makes clients fall back to HTTP.
 async fn assert_declined(world: &ModelServer, token: &str, reason: &str) {
     let declined = put("/photos/new", token).send(world.address).await;
     assert_eq!(outcome(&declined), (501, "RDMANotSupported".into(), Some("501")), "{token}");
@@ -172,7 +172,7 @@ mod ethernet {
         assert_eq!(counters.puts.load(Ordering::Relaxed), 5);
         assert_eq!(counters.gets.load(Ordering::Relaxed), 5);
         let client = Client::with(b"hello world");
-        // Ranges and parts, and memory within a larger registration, as older clients say it.
+        // Test ranges, parts, and a subrange of a larger registration in the format of older clients.
         assert_served(&ok(put("/photos/k", &client.token), &world).await, "200", 11);
         let into = Client::with(&[b'.'; 8]);
         assert_served(&ok(get("/photos/k", &into.token).header("range", "bytes=6-"), &world).await, "206", 5);
@@ -188,7 +188,7 @@ mod ethernet {
         assert_served(&stored, "200", 11);
         let wrong = put("/photos/k", &client.token).header("x-amz-checksum-crc32", "AAAAAA==");
         assert_eq!(outcome(&wrong.send(world.address).await).1, "BadDigest");
-        // A body beside the descriptor is what counts.
+        // A request body takes precedence over the descriptor.
         let body_and_token =
             Call::new("PUT", "/photos/both", ALICE).header(TOKEN, &client.token).body("by http");
         assert_eq!(ok(body_and_token, &world).await.headers["x-amz-rdma-reply"], "501");
@@ -222,12 +222,12 @@ mod ethernet {
         }
         client.command("close");
         assert_eq!(outcome(&get("/photos/k", &client.token).send(world.address).await).0, 500);
-        // Each failure was a reset; one that has just ended may come back too late for the next.
+        // Each failure resets an initiator. One that has just finished may be returned too late for the next request.
         let after = client.command("count");
         assert!(after.1 - before.1 == 8 && after.0 - before.0 <= 2, "{before:?} {after:?}");
         let other = Client::with(&pattern(2, 5000));
         assert_served(&ok(put("/photos/k", &other.token), &world).await, "200", 5000);
-        // Another key than the gateway's: nobody answers.
+        // With a DC key other than the gateway's, the target does not respond.
         let wrong_key = Client::start(b"hello", "0x1234");
         assert_eq!(outcome(&put("/photos/k", &wrong_key.token).send(world.address).await).0, 500);
         let keyed = start(TokenConfig { dc_key: 0x1234, ..TokenConfig::default() }).await;
@@ -258,7 +258,7 @@ mod ethernet {
         assert_eq!(outcome(&put_response), (500, "RDMATransferFailed".into(), None));
         assert_eq!(outcome(&get_response), (500, "RDMATransferFailed".into(), None));
         assert!(read_over_http(&world, "/photos/k").await.unwrap() == pattern(2, 1 << 20));
-        // Whoever hangs up gets nothing more, and holds nothing.
+        // A client that disconnects receives no more data, and holds no memory.
         wait_until_empty(&world).await;
         let mut abandoned = TcpStream::connect(address).unwrap();
         abandoned.write_all(get("/photos/large", &token).head(address).as_bytes()).unwrap();
@@ -284,7 +284,7 @@ mod ethernet {
             let puts = clients.iter().enumerate();
             let puts = puts.map(|(i, client)| put(&format!("/photos/{i}"), &client.token));
             assert_all_ok(&world, puts.collect()).await;
-            // Each gets its neighbour's.
+            // Each client reads its neighbour's object.
             let gets = clients.iter().enumerate();
             let gets = gets.map(|(i, client)| get(&format!("/photos/{}", i ^ 1), &client.token));
             assert_all_ok(&world, gets.collect()).await;
@@ -302,14 +302,14 @@ mod ethernet {
     async fn targets_in_other_networks_are_declined() {
         let world = start(TokenConfig::default()).await;
         let client = Client::with(b"hello");
-        // On InfiniBand.
+        // An InfiniBand target.
         let by_lid = client.token_with(3, "0005").replace(":1:", ":0:");
         assert_declined(&world, &by_lid, "Ethernet").await;
         assert_declined(&world, &client.token_with(6, &"0".repeat(32)), "Ethernet").await;
-        // Where no way leads.
+        // An unreachable address.
         assert_declined(&world, &client.token_with(6, "00000000000000000000ffffc0000201"), "cannot reach")
             .await;
-        // No memory at all.
+        // A zero-length region.
         assert_declined(&world, &client.token_with(1, "00000000"), "no memory").await;
         assert_served(&ok(put("/photos/k", &client.token), &world).await, "200", 5);
         client.stop();
@@ -377,7 +377,7 @@ mod cuobject {
             line.trim().to_owned()
         }
 
-        /// Has the library store or read all of its memory; each piece that it asks for is a request of ours. What it returns in the end.
+        /// Makes the library PUT or GET all of its memory, sending one request for each chunk that it asks for. Returns its final result.
         async fn call(&mut self, world: &ModelServer, instruction: &str) -> String {
             let mut line = self.command(instruction);
             while !line.starts_with('=') {

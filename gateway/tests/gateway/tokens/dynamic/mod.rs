@@ -1,6 +1,4 @@
-//! Clients that name a dynamically connected (DC) target, as cuObject's do. There need not be a card: a stand-in for it and for its libraries (`card.c`) moves real
-//! bytes between processes, and looks at every field, state and key. The gateway's tests run in processes that have it, which the tests
-//! here start; each client is a process of its own (`client.c`).
+//! Tests clients that use a dynamically connected (DC) target, as cuObject does. No hardware is needed: a mock of the card and its libraries (`card.c`) moves real data between processes, and checks every field, state and key. The tests here start child test processes with the mock preloaded; each client is a separate process (`client.c`).
 
 mod card;
 
@@ -8,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use tempfile::TempDir;
 
-/// Where the processes with the stand-in find the clients' program.
+/// Environment variable with the path of the client program.
 const CLIENT: &str = "TENFOUR_DC_CLIENT";
 
 fn compile(into: &Path, arguments: &[&str]) {
@@ -21,7 +19,7 @@ fn compile(into: &Path, arguments: &[&str]) {
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
 }
 
-/// Runs the tests of a module of [`card`] where such a card is.
+/// Runs the tests of a module of [`card`] with a mock card of this kind.
 fn with_card(kind: &str, module: &str) {
     let dir = TempDir::new().unwrap();
     let path_in_dir = |name: &str| -> PathBuf { dir.path().join(name) };

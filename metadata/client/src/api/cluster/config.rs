@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use tenfour_types::{BucketId, BucketName, ConfigVersion, MetaGroupId, SharedMap};
 
-/// What every request is checked against.
+/// The configuration that every request is authorised against.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Config {
     /// Rises with every change.
@@ -22,11 +22,11 @@ pub struct Config {
     pub users: SharedMap<String, User>,
     /// The metadata group of each of the 1,024 key slots.
     pub slots: Vec<MetaGroupId>,
-    /// Of the buckets that have any.
+    /// Only for buckets that have settings.
     pub settings: SharedMap<BucketId, Arc<BucketSettings>>,
-    /// Who there is beside users with one key, and what they may do.
+    /// IAM users, groups, roles and policies.
     pub identities: Arc<Identities>,
-    /// Since when the index groups are those that the slots name, and how they came.
+    /// The split history of the index groups.
     pub grouping: Grouping,
     /// Values computed from this version.
     #[serde(skip)]
@@ -41,7 +41,6 @@ pub struct Config {
 pub enum ConfigKey {
     /// The assignment of key slots to metadata groups.
     Slots,
-    /// A bucket.
     Bucket(BucketName),
     /// The settings of a bucket.
     Settings(BucketId),
@@ -56,7 +55,6 @@ pub enum ConfigKey {
 pub enum ConfigEntry {
     /// The assignment of key slots to metadata groups.
     Slots(Vec<MetaGroupId>, Grouping),
-    /// A bucket.
     Bucket(BucketName, Option<Bucket>),
     /// The settings of a bucket.
     Settings(BucketId, Option<Arc<BucketSettings>>),
@@ -96,7 +94,7 @@ pub struct ConfigBatch {
 type Latest<T> = Mutex<(Config, Arc<T>)>;
 
 impl Config {
-    /// How a bucket treats its objects.
+    /// Returns a bucket's settings, or the defaults if it has none.
     pub fn settings_of(&self, bucket: BucketId) -> Arc<BucketSettings> {
         self.settings.get(&bucket).cloned().unwrap_or_default()
     }
@@ -136,7 +134,6 @@ impl Config {
         })
     }
 
-    /// The bucket of an id.
     pub fn bucket_by_id(&self, id: BucketId) -> Option<&Bucket> {
         self.buckets.get(self.bucket_index().by_id.get(&id)?)
     }

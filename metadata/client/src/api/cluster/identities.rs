@@ -1,30 +1,29 @@
-//! IAM's documents: who there is beside users with one key, and what they may do. This service keeps them and does not read them.
+//! IAM documents for users, groups, roles and policies. The metadata service stores them without interpreting them.
 
 use super::User;
 use serde::{Deserialize, Serialize};
 use tenfour_types::SharedMap;
 
-/// Longest document, bytes.
+/// Maximum size of a document.
 pub const IDENTITY_BYTES_MAX: usize = 256 << 10;
 
-/// All of them.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Identities {
-    /// Rises with every change of them.
+    /// Incremented by every change.
     pub revision: u64,
     /// By name, such as `user/alice`.
     pub documents: SharedMap<String, String>,
 }
 
-/// What becomes of identities, all or none of it.
+/// An atomic change to identities.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct IdentityChange {
-    /// The revision by which it was decided: refused when there is a newer one.
+    /// The revision that the change is based on. It is rejected if there is a newer one.
     pub revision: u64,
     /// Documents by name; `None` removes one.
     pub documents: Vec<(String, Option<String>)>,
-    /// Access keys that are made or changed.
+    /// Access keys to create or update.
     pub put_users: Vec<User>,
-    /// Access keys that go.
+    /// Access keys to remove.
     pub removed_users: Vec<String>,
 }

@@ -1,4 +1,4 @@
-//! Which replicas have each index group, once groups need not be on all of them.
+//! Tracks which replicas host each index group, once groups no longer run on all of them.
 
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -7,43 +7,39 @@ use tenfour_types::MetaGroupId;
 /// The replicas of a group.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Location {
-    /// Those that vote in it.
+    /// The group's voters.
     pub replicas: BTreeSet<u64>,
-    /// The index of the entry of the group's log that made them its voters.
+    /// Index of the membership entry in the group's log.
     pub since: u64,
 }
 
 /// A group that moves from one replica to another.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct GroupMove {
-    /// The group.
     pub group: MetaGroupId,
-    /// The replica that leaves it.
     pub from: u64,
-    /// The replica that takes its place.
     pub to: u64,
-    /// It is not to move any more: where the new replica does not vote yet, it goes.
+    /// The move was cancelled: the new replica is removed unless it is already a voter.
     pub is_cancelled: bool,
 }
 
-/// Where the index groups are.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Locations {
-    /// As the groups themselves have said; one that is missing has yet to.
+    /// As reported by the groups themselves; a missing group has not reported yet.
     pub groups: BTreeMap<MetaGroupId, Location>,
-    /// The move that is under way; there is one at a time.
+    /// The move in progress; at most one at a time.
     pub current: Option<GroupMove>,
-    /// Groups move by themselves to replicas that have fewer.
+    /// Whether groups move automatically to replicas that host fewer.
     pub is_spread: bool,
 }
 
 impl Locations {
-    /// Whether a replica is one of a group's, as far as that is known.
+    /// Whether the replica hosts the group, or the group's location is unknown.
     pub fn may_host(&self, group: MetaGroupId, replica: u64) -> bool {
         self.groups.get(&group).is_none_or(|location| location.replicas.contains(&replica))
     }
 
-    /// Whether a group is known to be on other replicas than this one, and does not come to it.
+    /// Whether the group is known to be hosted only by other replicas, and is not moving to this one.
     pub fn is_elsewhere(&self, group: MetaGroupId, replica: u64) -> bool {
         let is_incoming = |current: &GroupMove| current.group == group && current.to == replica;
         !self.may_host(group, replica) && !self.current.as_ref().is_some_and(is_incoming)

@@ -1,38 +1,36 @@
-//! Quotas of buckets and users: the documents that say them.
+//! Quotas of buckets and users, and their document format.
 
 use super::{BucketSettings, Identities};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-/// The name under which a bucket's settings have its quota; those of users are `quota/ACCESS-KEY` among the identities.
+/// Name of the quota document in a bucket's settings. A user's quota is the identity document `quota/ACCESS-KEY`.
 const DOCUMENT: &str = "quota";
 
-/// How much there may be of a bucket, or of all that a user owns: `None` where there is no limit.
+/// Limits on a bucket, or on everything that a user owns. `None` means unlimited.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Quota {
     /// Bytes, as clients sent them.
     pub bytes: Option<u64>,
-    /// Objects, with all their versions.
+    /// Objects, counting every version.
     pub objects: Option<u64>,
-    /// Buckets of a user.
+    /// Number of buckets; applies to users only.
     pub buckets: Option<u64>,
 }
 
 impl Quota {
-    /// The document of a bucket.
     pub const BUCKET_DOCUMENT: &str = DOCUMENT;
 
-    /// The document of a user.
+    /// Returns the name of a user's quota document.
     pub fn user_document(access_key: &str) -> String {
         format!("{DOCUMENT}/{access_key}")
     }
 
-    /// That of a bucket with these settings.
     pub fn from_settings(settings: &BucketSettings) -> Self {
         settings.documents.get(Self::BUCKET_DOCUMENT).map(|text| Self::parse(text)).unwrap_or_default()
     }
 
-    /// Those of all users that have one, by their access keys.
+    /// Returns all user quotas, with their access keys.
     pub fn user_quotas(identities: &Identities) -> impl Iterator<Item = (&str, Self)> {
         let from = identities.documents.range(Self::user_document("")..);
         from.map_while(|(name, text)| {
@@ -40,7 +38,7 @@ impl Quota {
         })
     }
 
-    /// The inverse of what it is written as: `bytes=5 objects=7`.
+    /// Parses the `Display` format, such as `bytes=5 objects=7`.
     pub fn parse(text: &str) -> Self {
         let mut quota = Self::default();
         for (name, value) in text.split_whitespace().filter_map(|word| word.split_once('=')) {
@@ -55,7 +53,6 @@ impl Quota {
         quota
     }
 
-    /// Whether it limits nothing.
     pub fn is_unlimited(&self) -> bool {
         *self == Self::default()
     }

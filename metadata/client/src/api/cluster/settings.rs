@@ -1,27 +1,24 @@
-//! How a bucket treats its objects, and who may use it.
+//! Bucket settings: versioning, object lock and S3 subresource documents.
 
 use crate::api::memo::Memo;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use tenfour_types::{RetentionMode, Versioning};
 
-/// Below level 4, all documents of a bucket, bytes.
+/// Limit on the total size of a bucket's documents, below level 4.
 pub const SETTING_BYTES_MAX: usize = 256 << 10;
 
-/// The documents that count against the limits of a bucket and its owner. Gateways keep each of the others, such as the policy, to some KiB. No shared
-/// limit applies to those, so that nobody can keep an administrator from restricting a bucket.
+/// The documents that count against the limits of a bucket and its owner. Gateways limit each of the others, such as the policy, to a few KiB. No shared limit applies to those, so an administrator can always restrict a bucket.
 const SIZE_LIMITED_DOCUMENTS: [&str; 4] = ["cors", "lifecycle", "notification", "tagging"];
 
-/// All settings of a bucket.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct BucketSettings {
-    /// Whether it keeps versions.
     pub versioning: Versioning,
-    /// Whether versions can be locked. Once it is on it stays.
+    /// Once enabled, object lock cannot be disabled.
     pub object_lock: Option<ObjectLock>,
-    /// What the metadata service need not understand: S3's own documents, by the name of their subresource (`lifecycle`, `cors`, …).
+    /// S3 documents that are opaque to the metadata service, keyed by subresource name (`lifecycle`, `cors`, …).
     pub documents: BTreeMap<String, String>,
-    /// What was made of them.
+    /// Cache of values parsed from the documents.
     #[serde(skip)]
     pub memo: Memo,
 }
@@ -42,43 +39,37 @@ impl BucketSettings {
     }
 }
 
-/// How versions are locked in a bucket.
+/// A bucket's object lock configuration.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct ObjectLock {
-    /// Of versions whose client says nothing.
+    /// Applies to versions that are written without explicit retention.
     pub default: Option<DefaultRetention>,
 }
 
-/// For how long a new version is retained.
+/// The default retention of new versions.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct DefaultRetention {
-    /// Who may shorten it.
     pub mode: RetentionMode,
-    /// So many days or years.
+    /// The period, in days or years.
     pub count: u32,
-    /// Years, of 365 days each.
+    /// Whether `count` is in years of 365 days.
     pub is_years: bool,
 }
 
 impl DefaultRetention {
-    /// In days.
     pub fn days(self) -> u64 {
         u64::from(self.count) * if self.is_years { 365 } else { 1 }
     }
 }
 
-/// What becomes of a setting.
+/// A change to one bucket setting.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum BucketChange {
-    /// Whether it keeps versions from now on.
     Versioning(Versioning),
-    /// How versions are locked.
     ObjectLock(ObjectLock),
-    /// A document.
     Document {
-        /// Its name.
         name: String,
-        /// Its text; `None` removes it.
+        /// `None` removes the document.
         text: Option<String>,
     },
 }

@@ -1,29 +1,29 @@
-//! How the index is divided into groups, and how one of these is split.
+//! The division of the index into groups, and the state of splits.
 
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use tenfour_types::{ConfigVersion, MetaGroupId};
 
-/// Most index groups.
+/// Maximum number of index groups.
 pub const INDEX_GROUPS_MAX: u16 = 64;
 
-/// A group with more objects is split by itself, unless the cluster is told otherwise.
+/// Default object count above which a group is split automatically.
 pub const OBJECTS_MAX_DEFAULT: u64 = 20_000_000;
 
-/// What became of the index groups since the cluster was founded.
+/// The history of splits since the cluster was bootstrapped.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Grouping {
-    /// The version of buckets and users since which the groups are these; 0 when none was ever split.
+    /// The config version of the last split; 0 if there was none.
     pub since: ConfigVersion,
-    /// Of each group that came by a split: out of which one.
+    /// The parent of each group that was created by a split.
     pub parents: BTreeMap<MetaGroupId, MetaGroupId>,
 }
 
 impl Grouping {
-    /// The groups that may have a row of a stripe which names this one: itself, and all that came out of it.
+    /// Returns `group` and all its descendants, which may hold rows of stripes whose ids name it.
     pub fn with_descendants(&self, group: MetaGroupId) -> Vec<MetaGroupId> {
         let mut groups = vec![group];
-        // A group has a higher number than the one that it came out of.
+        // One pass suffices, because a child has a higher number than its parent.
         for (child, parent) in &self.parents {
             if groups.contains(parent) {
                 groups.push(*child);
@@ -33,36 +33,31 @@ impl Grouping {
     }
 }
 
-/// How far a split is.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum SplitPhase {
-    /// The replicas copy the group, which serves all of its keys.
+    /// The replicas are copying the group, which still serves all its keys.
     Copying,
-    /// The new group has half of the keys, and is being founded.
+    /// The new group owns half of the keys, and is being bootstrapped.
     Bootstrapping,
     /// Both serve, and each removes the rows of the other's keys.
     Trimming,
 }
 
-/// A split that is under way.
+/// A split in progress.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Split {
-    /// The group that is split.
     pub parent: MetaGroupId,
-    /// The one that comes out of it.
     pub child: MetaGroupId,
-    /// How far it is.
     pub phase: SplitPhase,
-    /// The replicas whose copies follow the group.
+    /// The replicas that have an up-to-date copy.
     pub copied: BTreeSet<u64>,
 }
 
-/// Which group is split, and when one is.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Splits {
-    /// The split that is under way; there is one at a time.
+    /// The split in progress; at most one at a time.
     pub current: Option<Split>,
-    /// A group with more objects is split by itself; `None`: none is.
+    /// Object count above which a group is split automatically; `None` if disabled.
     pub objects_max: Option<u64>,
 }
 

@@ -1,21 +1,20 @@
-//! How far the rows of a group have been looked at for what their buckets' lifecycle rules let expire.
+//! Progress of a group's lifecycle scan.
 
 use serde::{Deserialize, Serialize};
 use tenfour_types::{BucketId, ObjectKey};
 
-/// A round over all rows of a group, at most one a day. Of two, the greater is the later one.
+/// A scan of all rows of a group, at most one per day. Later progress compares as greater.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
 pub struct LifecycleRound {
-    /// The midnight that began it, milliseconds since 1970; 0 when there was none yet.
+    /// The midnight at which the round started, in milliseconds since the Unix epoch; 0 before the first.
     pub midnight_ms: u64,
-    /// All rows were looked at.
     pub is_done: bool,
-    /// Else it goes on in this bucket.
+    /// The bucket in which an unfinished scan resumes.
     pub bucket: BucketId,
-    /// Behind this key; at the bucket's beginning when there is none.
+    /// The key after which it resumes; `None` at the start of the bucket.
     pub after: Option<ObjectKey>,
-    /// Versions and uploads that were looked at.
+    /// Versions and uploads scanned.
     pub rows: u64,
-    /// Of those, what expired and was removed.
+    /// Those that expired and were removed.
     pub removed: u64,
 }

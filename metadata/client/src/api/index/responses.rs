@@ -1,4 +1,4 @@
-//! What an index group answers, as readers need it.
+//! Responses of index groups.
 
 use super::Part;
 use super::lifecycle::LifecycleRound;
@@ -12,117 +12,100 @@ use tenfour_types::{
     StripeId, StripeRow, UploadId,
 };
 
-/// The answer to an [`IndexQuery`], and when it was true.
+/// The response to an [`IndexQuery`], with the versions of the state that produced it.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct IndexResponseAt {
-    /// The group's fenced version of buckets and users: when it is above the asker's, the asker authorises again.
+    /// The config version that the group is fenced to. If it is newer than the caller's, the caller must authorise again.
     pub config: ConfigVersion,
-    /// The log index of the state that was read (what a reader's floor is counted in).
+    /// Log index of the state that was read, which is the unit of a reader's floor.
     pub applied: u64,
-    /// The answer.
     pub response: IndexResponse,
-    /// Since which version of buckets and users the index groups are those that this group knows ([`Grouping::since`](crate::api::cluster::Grouping)).
-    /// Who knows others has not asked all, or one that has not got its keys yet.
+    /// The config version of the last split that this group knows of ([`Grouping::since`](crate::api::cluster::Grouping)). If the caller's differs, it has either missed a group, or queried one that does not have its keys yet.
     pub grouping_version: ConfigVersion,
 }
 
-/// The answer to an [`IndexQuery`].
+/// The response to an [`IndexQuery`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum IndexResponse {
-    /// To `Object` and `Version`: `None` when there is none.
+    /// For `Object` and `Version`; `None` if it does not exist.
     Object(Option<ObjectView>),
-    /// To `Segments`: `None` when the version is no longer known. At most `SEGMENTS_MAX` of them, from the range's first byte on.
+    /// Up to `SEGMENTS_MAX` segments from the start of the range; `None` if the version is no longer known.
     Segments(Option<Vec<Segment>>),
-    /// To `List`.
     List(ListPage),
-    /// To `Uploads`.
     Uploads(Vec<UploadView>),
-    /// To `Parts`: `None` when there is no such upload.
+    /// `None` if the upload does not exist.
     Parts(Option<PartView>),
-    /// To `IsEmpty`.
     IsEmpty(bool),
     /// To `Stripes` and `StripesWithOverrides`.
     Stripes(Vec<StripeRow>),
-    /// To `StripeStates`.
     StripeStates(Vec<StripeState>),
-    /// To `PendingRelease`; `None` when nothing waits.
+    /// `None` if nothing is waiting to be released.
     PendingRelease(Option<PendingRelease>),
-    /// To `StripesAt`; `None` as long as the secondary index is not complete.
+    /// `None` until the secondary index is complete.
     StripesAt(Option<StripePage<StripeRow>>),
-    /// To `StripeIds`; `None` as long as the secondary index is not complete.
+    /// `None` until the secondary index is complete.
     StripeIds(Option<StripePage<(StripeId, GroupId)>>),
-    /// To `Versions`.
     Versions(VersionPage),
-    /// To `Time`: milliseconds since 1970, 0 as long as it does not know.
+    /// Milliseconds since the Unix epoch; 0 if not known yet.
     Time(u64),
-    /// To `Events`.
     Events(EventPage),
-    /// To `ObjectParts`: `None` when the version is no longer known.
+    /// `None` if the version is no longer known.
     ObjectParts(Option<PartPage>),
-    /// To `Lifecycle`.
     Lifecycle(LifecycleRound),
-    /// To `Usage`; `None` as long as not all rows are counted.
+    /// `None` until all rows have been counted.
     Usage(Option<Vec<BucketUsage>>),
-    /// To `Repackable`.
     Repackable(RepackPage),
 }
 
-/// Some of what was asked for, in the order of stripes.
+/// A page of results, in stripe order.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct StripePage<T> {
-    /// Of these stripes.
     pub items: Vec<T>,
-    /// There may be more after this one, and none is left out before; `None`: that was all.
+    /// The page is complete up to this stripe, and more may follow; `None` on the last page.
     pub up_to: Option<StripeId>,
 }
 
-/// The oldest thing that was replaced and not let go yet.
+/// The oldest replaced data that has not been released yet.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct PendingRelease {
     /// The log index at which it was replaced: it waits for every lease whose `reads_below` is lower.
     pub since: u64,
-    /// It waits for nobody: the next watermarks let go of it, a part each.
+    /// No lease blocks it, so each following watermark releases a part.
     pub is_releasable: bool,
 }
 
-/// What became of a stripe.
+/// Whether a stripe's shards are still needed.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum StripeState {
-    /// No row names it yet: a commit may still do so.
+    /// The stripe has no row yet, but a commit may still add one.
     Undecided,
-    /// No row names it, and none ever will: all its shards are garbage.
+    /// The stripe has no row and never will, so all its shards are garbage.
     Garbage,
-    /// A row names it: its shards are on the targets of the group's row, but for these.
-    Referenced {
-        /// Its placement group.
-        group: GroupId,
-        /// The shards that are elsewhere.
-        overrides: Vec<Override>,
-    },
-    /// Its lease is newer than any that this group has heard of, or it is another group's. A service whose state is whole never says
-    /// so of a shard that somebody stored.
+    /// The stripe has a row. Its shards are on its placement group's targets, except for `overrides`.
+    Referenced { group: GroupId, overrides: Vec<Override> },
+    /// The stripe's lease is newer than any that this group knows, or it belongs to another group. With intact metadata this never happens for a stored shard.
     Unknown,
 }
 
-/// Most stripes that one query asks about.
+/// Maximum number of stripes per `StripeStates` query.
 pub const STRIPE_STATES_MAX: usize = 1024;
 
-/// Most segments of one answer; the reader asks for the rest as it comes to them.
+/// Maximum number of segments per response. The reader requests the rest as it needs them.
 pub const SEGMENTS_MAX: usize = 256;
 
-/// Most stripe rows of one answer.
+/// Maximum number of stripe rows per response.
 pub const STRIPES_MAX: usize = 4096;
 
 /// An object as a reader needs it.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ObjectView {
-    /// The manifest. Its body is left out (`Body::Extents` of none): `segments` say where the bytes are.
+    /// The manifest, with an empty body: `segments` locate the data instead.
     pub manifest: Manifest,
     /// Number of parts, for a multipart object.
     pub parts: Option<u32>,
-    /// The first `SEGMENTS_MAX` segments that overlap the range asked for.
+    /// The first `SEGMENTS_MAX` segments that overlap the requested range.
     pub segments: Vec<Segment>,
-    /// What belongs to it beside that. Replicas of level 2 do not say.
+    /// Not sent by replicas of level 2.
     pub attributes: Attributes,
 }
 
@@ -131,24 +114,20 @@ pub struct ObjectView {
 pub struct Segment {
     /// The first object byte of it.
     pub object_offset: u64,
-    /// Where in the stripe.
     pub extent: Extent,
-    /// The stripe.
     pub row: Arc<StripeRow>,
 }
 
-/// One page of a listing.
+/// A request for one page of a listing.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ListRequest {
-    /// The bucket.
     pub bucket: BucketId,
-    /// Keys that begin with this.
     pub prefix: String,
     /// Keys that contain it after the prefix are rolled up into common prefixes.
     pub delimiter: Option<String>,
-    /// Entries after this key; an entry that is a common prefix of it is left out as well when it is not above it.
+    /// Start after this key. A common prefix of it is skipped too, unless it sorts after the key.
     pub after: Option<String>,
-    /// At most so many keys and common prefixes together, and at most `LIST_KEYS_MAX`.
+    /// Maximum number of keys and common prefixes together; capped at `LIST_KEYS_MAX`.
     pub limit: u32,
 }
 
@@ -164,40 +143,29 @@ pub struct ListPage {
 /// One line of a listing.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum ListEntry {
-    /// An object.
     Object {
-        /// Its key.
         key: String,
-        /// Its size, bytes.
         size: u64,
-        /// Its ETag.
         etag: ETag,
-        /// Milliseconds since 1970.
+        /// Milliseconds since the Unix epoch.
         modified_ms: u64,
-        /// The kinds of its checksums.
         checksums: Vec<ChecksumKind>,
     },
-    /// What several keys have in common up to the delimiter, with it.
+    /// A common prefix, including the delimiter.
     CommonPrefix(String),
-    /// An object of a storage class that its client chose.
+    /// An object with an explicit storage class.
     ObjectInClass {
-        /// Its key.
         key: String,
-        /// Its size, bytes.
         size: u64,
-        /// Its ETag.
         etag: ETag,
-        /// Milliseconds since 1970.
+        /// Milliseconds since the Unix epoch.
         modified_ms: u64,
-        /// The kinds of its checksums.
         checksums: Vec<ChecksumKind>,
-        /// The class.
         class: String,
     },
 }
 
 impl ListEntry {
-    /// What it is sorted by.
     pub fn sort_key(&self) -> &str {
         match self {
             Self::Object { key, .. } | Self::ObjectInClass { key, .. } => key,
@@ -209,34 +177,29 @@ impl ListEntry {
 /// An upload in progress.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct UploadView {
-    /// Its key.
     pub key: String,
-    /// Its id.
     pub upload: UploadId,
-    /// Milliseconds since 1970.
+    /// Milliseconds since the Unix epoch.
     pub created_ms: u64,
     /// The checksum that was announced.
     pub checksum: Option<(ChecksumKind, bool)>,
-    /// What the object will carry.
+    /// Headers of the future object.
     pub headers: Headers,
 }
 
 /// An upload and some of its parts.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct PartView {
-    /// The upload.
     pub upload: UploadView,
     /// Its parts, by number, without their extents.
     pub parts: Vec<Part>,
-    /// Whether there are more.
     pub has_more: bool,
 }
 
 /// Some parts of an object.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct PartPage {
-    /// By number, without their extents. None of an object that was not uploaded in parts.
+    /// Ordered by number, without extents. Empty if the object was not uploaded in parts.
     pub parts: Vec<Part>,
-    /// Whether there are more.
     pub has_more: bool,
 }

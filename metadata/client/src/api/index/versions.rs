@@ -1,4 +1,4 @@
-//! Versions of objects, and who is told when they come and go.
+//! Object versions, and notifications about their changes.
 
 use super::Precondition;
 use serde::{Deserialize, Serialize};
@@ -8,80 +8,71 @@ use tenfour_types::{
     Versioning,
 };
 
-/// How something becomes a version of its key.
+/// Parameters for creating a version.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct NewVersion {
-    /// Whether the bucket keeps the version before.
+    /// Determines whether the previous version is kept.
     pub versioning: Versioning,
-    /// Random, not 0: the part of its id that nobody can guess.
+    /// The unguessable part of the version id; random and non-zero.
     pub nonce: u64,
-    /// What it has beside its bytes. Which version it is, and whether a marker, is for the group to say.
+    /// The version id and the delete-marker flag in here are set by the group.
     pub attributes: Attributes,
-    /// Who is to be told.
+    /// The event to record, if any.
     pub notification: Option<EventNotification>,
-    /// Its retention is the bucket's default, which counts from when it is stored.
+    /// The retention is the bucket's default, which starts when the version is stored.
     pub is_retained_by_default: bool,
 }
 
 /// What must hold for a version to be deleted.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Conditions {
-    /// Of what it is.
     pub object: Precondition,
-    /// It was modified in this second since 1970.
+    /// Required modification time, in seconds since the Unix epoch.
     pub modified_s: Option<u64>,
-    /// It has so many bytes.
     pub size: Option<u64>,
     /// The key has no other version.
     pub is_only_version: bool,
     /// The key has a newer version.
     pub is_noncurrent: bool,
-    /// It has these tags.
     pub tags: Option<Vec<(String, String)>>,
 }
 
-/// What becomes of a version's attributes.
+/// A change to a version's attributes.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum AttributeChange {
-    /// These are its tags.
     Tags(Vec<(String, String)>),
-    /// It is retained so, or no longer.
+    /// Sets or removes the retention.
     Retention {
-        /// How.
         retention: Option<Retention>,
-        /// Also when that is less than before, in governance mode.
+        /// Allows shortening it in governance mode.
         bypass_governance: bool,
     },
-    /// It is held, or no longer.
     LegalHold(bool),
-    /// These are the grants of its access control list.
+    /// Replaces the ACL grants.
     Grants(Option<String>),
 }
 
-/// Says that a change is an event, and who made it.
+/// Marks a change as an event, and describes its origin.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct EventNotification {
-    /// What happens; of a deletion, whether it leaves a marker is for the group to say.
+    /// For a deletion, the group decides whether it creates a marker.
     pub kind: EventKind,
-    /// The access key of whoever asked; empty for the cluster itself.
+    /// The requester's access key; empty for the cluster itself.
     pub user: String,
-    /// From which address.
+    /// The client's address.
     pub address: String,
-    /// The id of the request.
     pub request: String,
-    /// When, milliseconds since 1970.
+    /// Milliseconds since the Unix epoch.
     pub at_ms: u64,
-    /// The name of the bucket, which may be gone when this is delivered.
+    /// The bucket's name, stored because the bucket may be deleted before delivery.
     pub bucket: String,
-    /// The bucket's owner.
     pub owner: String,
-    /// The rule of the bucket by which this is an event.
+    /// Id of the notification rule that matched.
     pub rule: String,
-    /// Who is told: the name of a target that the gateways know.
+    /// Name of a target that is configured on the gateways.
     pub target: String,
 }
 
-/// What happens to an object.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
 pub enum EventKind {
     /// `s3:ObjectCreated:Put`
@@ -112,58 +103,49 @@ pub enum EventKind {
 /// An event that waits to be delivered.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Event {
-    /// Rises with each event of the group.
+    /// Sequence number within the group.
     pub number: u64,
-    /// The bucket.
     pub bucket: BucketId,
-    /// The key.
     pub key: ObjectKey,
-    /// The version that came or went.
     pub version: VersionId,
-    /// Its bytes.
     pub size: u64,
-    /// Its ETag; `None` of a marker.
+    /// `None` for a delete marker.
     pub etag: Option<ETag>,
-    /// What happened, and who made it.
     pub notification: EventNotification,
 }
 
-/// The oldest events that wait for a target, and what waits for all.
+/// The oldest pending events for one target, and the backlogs of all targets.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct EventPage {
-    /// In their order.
     pub events: Vec<Event>,
-    /// What waits for each target, by its name.
+    /// By target name.
     pub backlogs: BTreeMap<String, Backlog>,
 }
 
 /// Events of one group that wait for one target.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Backlog {
-    /// How many.
+    /// Number of pending events.
     pub waiting: u64,
-    /// How many were dropped: too many waited, or the target refused them for good.
+    /// Number of events dropped because the backlog was full, or the target rejected them permanently.
     pub dropped: u64,
     /// Events below this number are delivered.
     pub delivered_below: u64,
-    /// Why the next one was not; empty when nothing is wrong.
+    /// The error of the next event's delivery; empty if there was none.
     pub error: String,
 }
 
-/// One page of all versions.
+/// A request for one page of a version listing.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct VersionsRequest {
-    /// The bucket.
     pub bucket: BucketId,
-    /// Keys that begin with this.
     pub prefix: String,
     /// Keys that contain it after the prefix are rolled up into common prefixes.
     pub delimiter: Option<String>,
     /// Versions after this key, or after this one of its versions.
     pub after: Option<(String, Option<VersionRef>)>,
-    /// At most so many versions and common prefixes together, and at most `LIST_KEYS_MAX`.
+    /// Maximum number of versions and common prefixes together; capped at `LIST_KEYS_MAX`.
     pub limit: u32,
-    /// With their tags.
     pub with_tags: bool,
 }
 
@@ -179,14 +161,12 @@ pub struct VersionPage {
 /// One line of a listing of versions.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum VersionListEntry {
-    /// A version.
     Version(VersionEntry),
-    /// What several keys have in common up to the delimiter, with it.
+    /// A common prefix, including the delimiter.
     CommonPrefix(String),
 }
 
 impl VersionListEntry {
-    /// What it is sorted by.
     pub fn sort_key(&self) -> &str {
         match self {
             Self::Version(version) => &version.key,
@@ -198,20 +178,15 @@ impl VersionListEntry {
 /// A version as listings show it.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct VersionEntry {
-    /// Its key.
     pub key: String,
-    /// It is the newest of its key.
     pub is_latest: bool,
-    /// Its size, bytes.
     pub size: u64,
-    /// Its ETag.
     pub etag: ETag,
-    /// Milliseconds since 1970.
+    /// Milliseconds since the Unix epoch.
     pub modified_ms: u64,
-    /// The kinds of its checksums.
     pub checksums: Vec<ChecksumKind>,
-    /// The command that made it.
+    /// The command that created the version.
     pub version: CommandId,
-    /// The rest; without its grants, and without its tags unless they were asked for.
+    /// Excludes grants, and tags unless they were requested.
     pub attributes: Attributes,
 }

@@ -1,8 +1,8 @@
-//! Which of a lease's commands, or stripes, are undecided, and which of its reads run.
+//! Tracks a lease's undecided commands and stripes, and its reads in progress.
 
 use std::collections::BTreeMap;
 
-/// Numbers given out in order, and those of them whose fate is open, each with how many have a share in it.
+/// Allocates sequence numbers, and keeps a reference count for each undecided one.
 #[derive(Default)]
 pub(super) struct SequenceTracker {
     last: u64,
@@ -15,11 +15,11 @@ impl SequenceTracker {
         self.open.insert(self.last, 1);
         self.last
     }
-    /// One more has a share in it.
+    /// Adds a reference to `number`.
     pub(super) fn share(&mut self, number: u64) {
         *self.open.entry(number).or_default() += 1;
     }
-    /// One share is decided.
+    /// Removes a reference. The number is decided when none is left.
     pub(super) fn close(&mut self, number: u64) {
         if let Some(shares) = self.open.get_mut(&number) {
             *shares -= 1;
@@ -28,11 +28,11 @@ impl SequenceTracker {
             }
         }
     }
-    /// All below are decided.
+    /// Returns the number below which all are decided.
     pub(super) fn watermark(&self) -> u64 {
         self.open.first_key_value().map_or(self.next(), |(number, _)| *number)
     }
-    /// What the next one will be.
+    /// Returns the next number to be allocated.
     pub(super) fn next(&self) -> u64 {
         self.last + 1
     }

@@ -1,9 +1,9 @@
-//! What a lease has given out and not got back: names of commands and stripes, and reads that run.
+//! Tickets for a lease's outstanding commands, stripes and reads.
 
 use super::Lease;
 use tenfour_types::{CommandId, MetaGroupId, StripeId};
 
-/// The name of one command. Until it is decided, or abandoned before it was sent, it holds the watermark back.
+/// A command id, which holds the watermark back until it is decided, or abandoned unsent.
 #[must_use]
 pub struct CommandTicket {
     pub(super) id: CommandId,
@@ -11,15 +11,14 @@ pub struct CommandTicket {
 }
 
 impl CommandTicket {
-    /// The command's name.
     pub fn id(&self) -> CommandId {
         self.id
     }
-    /// Its reply was seen.
+    /// Marks the command as decided, after its reply has been seen.
     pub fn decided(self) {
         self.close();
     }
-    /// It was never sent, and never will be.
+    /// Releases the id of a command that was never sent, and never will be.
     pub fn abandon(self) {
         self.close();
     }
@@ -32,14 +31,14 @@ impl CommandTicket {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum TicketState {
-    /// No commit that names it was sent.
+    /// No commit that references the stripe has been sent.
     Open,
     /// A commit was sent, and its outcome is not known yet.
     CommitSent,
     Closed,
 }
 
-/// The name of one stripe. Dropped before a commit that names it was sent, it is given up; after that, only a word decides.
+/// A stripe id. Dropping the ticket abandons the stripe, unless a commit has been sent; then it must be decided explicitly.
 #[must_use]
 pub struct StripeTicket {
     pub(super) id: StripeId,
@@ -48,32 +47,29 @@ pub struct StripeTicket {
 }
 
 impl StripeTicket {
-    /// The stripe's name.
     pub fn id(&self) -> StripeId {
         self.id
     }
-    /// A share in it, for another command that names it: the stripe is decided when all shares are. To be called before this one is.
+    /// Returns another ticket for a further command that references the stripe, which is decided once all its tickets are. Must be called before this one is decided.
     pub fn share(&self) -> Self {
         let mut state = self.lease.shared.state.lock();
         state.stripes.share(self.id.counter);
         drop(state);
         Self { id: self.id, lease: self.lease.clone(), state: TicketState::Open }
     }
-    /// A commit that names it is about to be sent: from here on dropping the ticket decides nothing.
+    /// Call this before sending a commit that references the stripe. From then on, dropping the ticket decides nothing.
     pub fn mark_commit_sent(&mut self) {
         self.state = TicketState::CommitSent;
     }
-    /// The commit that names it was refused, and will not be sent again: it is as before [`StripeTicket::mark_commit_sent`], may be named
-    /// by another commit, and is given up when it is dropped. Only after an answer, never after
-    /// [`crate::client::MetadataError::OutcomeUnknown`].
+    /// Reverses [`StripeTicket::mark_commit_sent`] after the commit was rejected and will not be resent. The stripe may then be used in another commit, or abandoned by dropping it. Call it only after a reply, never after [`crate::client::MetadataError::OutcomeUnknown`].
     pub fn mark_commit_rejected(&mut self) {
         self.state = TicketState::Open;
     }
-    /// The commit that names it succeeded.
+    /// Marks the stripe as committed.
     pub fn committed(mut self) {
         self.close();
     }
-    /// No commit that names it happened, nor ever will: its shards are garbage.
+    /// Abandons a stripe that was not and will never be committed, which makes its shards garbage.
     pub fn abandon(mut self) {
         self.close();
     }
@@ -93,7 +89,7 @@ impl Drop for StripeTicket {
     }
 }
 
-/// Holds what a read saw. Ends when it is dropped.
+/// Keeps the data that a read saw from being released, until dropped.
 #[must_use]
 pub struct ReadTicket {
     pub(super) number: u64,
@@ -103,7 +99,7 @@ pub struct ReadTicket {
 }
 
 impl ReadTicket {
-    /// The answer has come: from this group, of this log index.
+    /// Moves the hold to the group and log index of the response.
     pub(super) fn move_to(&mut self, group: MetaGroupId, applied: u64) {
         let mut state = self.lease.shared.state.lock();
         state.group(group).hold(applied);
@@ -113,8 +109,7 @@ impl ReadTicket {
 }
 
 impl Clone for ReadTicket {
-    /// Holds the same for somebody else, who has got the same answer. It counts as begun when this one was: a group that came by a split since then may have
-    /// what was read, and keeps it for reads from before.
+    /// The clone keeps the original's read number, because a group created by a later split may hold the data, and keeps it only for earlier reads.
     fn clone(&self) -> Self {
         let Self { number, group, applied, lease } = self;
         let mut state = lease.shared.state.lock();

@@ -1,7 +1,6 @@
-//! What buckets hold over all index groups, and their quotas, which are dealt out to the groups.
+//! Bucket usage over all index groups, and the distribution of quotas among them.
 //!
-//! Each group refuses what exceeds its share, so that a quota holds exactly, however many gateways store at once. Who needs more in one group has the others
-//! give up theirs first.
+//! Each group rejects writes beyond its share, so a quota holds exactly, however many gateways write at once. To raise one group's share, the others' are lowered first.
 
 mod plan;
 
@@ -14,31 +13,30 @@ use plan::{GroupQuota, Step};
 use std::time::Duration;
 use tenfour_types::{BucketId, MetaGroupId, Scaled as _};
 
-/// Steps until it is given up: each is overtaken by somebody else's.
+/// Maximum number of steps, each of which may lose to a concurrent reallocation.
 const STEPS_MAX: usize = 32;
-/// Groups hear of a dealing one after the other: they are asked again after this, and then ever more rarely.
+/// Initial delay between polls while the groups learn of a new allocation; it grows.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(5);
-/// Between questions they are given so much time to agree: more than slow disks or a change of leader take. Those who do
-/// not are of a state that was restored.
+/// Time allowed for the groups to agree on an allocation; longer than slow disks or a leader change need. Groups that still disagree come from a restored state.
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Whether a bucket has room.
+/// Whether a bucket's quota allows a write.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum QuotaCheck {
-    /// It has; it holds so much.
+    /// The write fits; holds the current usage.
     Available(Usage),
-    /// Its quota has not room for that; it holds so much.
+    /// The write would exceed the quota; holds the current usage.
     Full(Usage),
-    /// It is not known yet how much it holds.
+    /// The usage has not been counted yet.
     NotCounted,
 }
 
-/// The shares of a bucket's quota, and what it holds.
+/// A bucket's quota share and usage in each group.
 struct Allocation {
     groups: Vec<(MetaGroupId, BucketUsage)>,
-    /// The last dealing that a group has heard of.
+    /// The highest revision of any group.
     revision: u64,
-    /// All have.
+    /// Whether all groups have that revision.
     is_converged: bool,
 }
 
@@ -55,7 +53,7 @@ impl Allocation {
 }
 
 impl Metadata {
-    /// What buckets hold, in their order; `None` as long as that is being counted.
+    /// Returns the usage of each bucket, in order, or `None` while it is still being counted.
     pub async fn usage(&self, buckets: &[BucketId]) -> Result<Option<Vec<Usage>>, MetadataError> {
         let mut all = Vec::with_capacity(buckets.len());
         for batch in buckets.chunks(USAGE_BUCKETS_MAX) {
@@ -83,7 +81,7 @@ impl Metadata {
         Ok(groups.into_iter().collect())
     }
 
-    /// The last dealing, when all groups have heard of it, or had time enough to; `None` as long as not all rows are counted.
+    /// Returns the latest allocation, once all groups have it or the timeout has passed. Returns `None` until all rows are counted.
     async fn last_allocation(&self, bucket: BucketId) -> Result<Option<Allocation>, MetadataError> {
         let mut waited = Duration::ZERO;
         loop {
@@ -98,8 +96,7 @@ impl Metadata {
         }
     }
 
-    /// Sees to it that the groups have no more than a bucket's quota together, and one of them room for so much more. When that is another quota by now,
-    /// it goes by the new one.
+    /// Ensures that the groups' shares do not exceed the bucket's quota in total, and that the group in `need` has space for the additional usage. If the quota has changed, the new one is used.
     pub async fn allocate_quota(
         &self,
         bucket: BucketId,
@@ -113,7 +110,7 @@ impl Metadata {
             };
             let Allocation { groups, revision, is_converged } = allocation;
             if !is_converged {
-                // What all can be given without knowing the others' shares.
+                // Zero is the only share that is safe without knowing the others.
                 let empty_share = QuotaShare { objects: Some(0), bytes: Some(0) };
                 let shares = groups.iter().map(|(group, _)| (*group, empty_share)).collect();
                 self.commit_allocation(bucket, &mut quota, revision, shares).await?;
@@ -155,7 +152,7 @@ impl Metadata {
         ))
     }
 
-    /// Whether the bucket is still there. Somebody else may have dealt first, or changed the quota: then it is looked at again.
+    /// Commits an allocation, and returns whether the bucket still exists. After a concurrent reallocation or quota change, reloads `quota`.
     async fn commit_allocation(
         &self,
         bucket: BucketId,

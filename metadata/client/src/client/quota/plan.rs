@@ -1,9 +1,8 @@
-//! How a quota is dealt out to the index groups, of bytes or of objects: one step after the other.
+//! Plans the distribution of a byte or object quota among the index groups, one step at a time.
 //!
-//! Invariant: what the groups may hold together never exceeds the quota, unless more is there already. A group may hold its share, or what it holds. So
-//! a group is given more only out of what no other may take any more, and that has to be seen in the groups after they were given less.
+//! Invariant: the groups' capacities never exceed the quota in total, unless their usage already does. A group's capacity is the greater of its share and its usage. A share is therefore raised only with capacity that no other group can use any more, as observed in the groups after their shares were lowered.
 
-/// One group.
+/// One group's usage and share.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(super) struct GroupQuota {
     pub(super) used: u64,
@@ -11,14 +10,14 @@ pub(super) struct GroupQuota {
     pub(super) share: Option<u64>,
 }
 
-/// What is to be done.
+/// The next step of an allocation.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum Step {
-    /// Nothing: the shares are right.
+    /// The shares need no change.
     Settled,
-    /// The shares have to be these; then it is to be seen what is there.
+    /// Set these shares, and then read the usage again.
     Allocate(Vec<Option<u64>>),
-    /// There is not room for so much.
+    /// The quota is insufficient.
     Full,
 }
 
@@ -26,7 +25,7 @@ fn sum(values: impl Iterator<Item = u64>) -> u64 {
     values.fold(0, u64::saturating_add)
 }
 
-/// The next step towards room for `need` more in the group at `at`.
+/// Returns the next step towards giving the group at index `at` space for `need` more.
 pub(super) fn next_step(quota: Option<u64>, parts: &[GroupQuota], (at, need): (usize, u64)) -> Step {
     let Some(quota) = quota else {
         let is_free = parts.iter().all(|part| part.share.is_none());
@@ -51,7 +50,7 @@ pub(super) fn next_step(quota: Option<u64>, parts: &[GroupQuota], (at, need): (u
             let (each, left) = ((free - shortfall) / count, (free - shortfall) % count);
             allocate(&|index, part| capacity(part) + each + if index == at { shortfall + left } else { 0 })
         }
-        // More is there than there may be: nobody takes anything.
+        // The quota is used up, so no group may store more.
         None if rest == 0 && parts.iter().all(|part| part.share == Some(0)) => Step::Settled,
         None if rest == 0 => allocate(&|_, _| 0),
         _ => {
@@ -73,7 +72,7 @@ mod tests {
         part.share.map_or(u64::MAX, |share| share.max(part.used))
     }
 
-    /// Follows the steps while nobody stores anything; how many there were, and whether there is room.
+    /// Applies steps without concurrent writes. Returns their number, and whether the need was met.
     fn settle(quota: Option<u64>, parts: &mut [GroupQuota], need: (usize, u64)) -> (usize, bool) {
         for steps in 0..5 {
             match next_step(quota, parts, need) {
@@ -117,7 +116,7 @@ mod tests {
         Store(usize, u64),
         Remove(usize, u64),
         Quota(u64),
-        /// Somebody deals, and is overtaken by a store in each pause.
+        /// An allocation, with a concurrent write before each of its steps.
         Allocate(usize, u64, Vec<(usize, u64)>),
     }
 
@@ -133,7 +132,7 @@ mod tests {
         prop::collection::vec(event, 1..60)
     }
 
-    /// As the state machine has it.
+    /// Applies a write as the state machine does.
     fn store(parts: &mut [GroupQuota], group: usize, bytes: u64) {
         let part = &mut parts[group];
         if part.share.is_none_or(|share| part.used + bytes <= share) {

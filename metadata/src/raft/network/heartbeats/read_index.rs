@@ -1,14 +1,10 @@
-//! `ReadIndex`, by which a read is linearizable, without openraft's core. That waits for each flush of its log and does nothing else meanwhile, at the
-//! leader and at its followers: reads would wait for whatever else their disks write.
+//! `ReadIndex` for linearizable reads, bypassing openraft's core. The core blocks on each log flush, at the leader and at the followers, so reads would otherwise wait for unrelated disk writes.
 //!
-//! A read sees all that was acknowledged before it when the leader's table has what was committed when the question came, and nobody else led by then. A leader
-//! knows what is committed since an entry of its own is. Nobody else led if a majority follows it, by votes that are on their disks, and says so
-//! after the question came: another leader would have had the vote of one of them before.
+//! A read sees all previously acknowledged writes if the leader has applied everything that was committed when the read arrived, and no other replica had become leader by then. A leader knows the commit index once one of its own entries is committed. No other leader exists if, after the read arrived, a majority confirms that their persisted votes are for this leader: another leader would have needed one of those votes.
 //!
-//! Who votes is read from metrics, which openraft updates between two rounds of its work. The second step of a change of members comes at least a round after the
-//! first, so they lag behind by the first one at most, and with that a leader still needs a majority of the old voters.
+//! The voters are taken from metrics, which openraft updates between iterations of its core loop. The second step of a membership change comes at least one iteration after the first, so the metrics miss at most the first step, in which a leader still needs a majority of the old voters.
 //!
-//! Who says so renews no lease, so a leader whose disk hangs is replaced nevertheless. Where anything is not as usual, openraft finds out.
+//! A confirmation renews no lease, so a leader with a hung disk is still replaced. All unusual cases fall back to openraft.
 
 use super::{GroupLiveness, has_majority, is_leader, is_stable};
 use crate::raft::network::encode;
@@ -21,7 +17,7 @@ use tenfour_types::Level;
 use tokio::time::timeout;
 
 impl GroupLiveness {
-    /// Whether this replica led after this was called, and has applied all that was committed then. `false`: openraft has to find out.
+    /// Returns `true` if this replica was the leader after the call started, and has applied everything committed by then. On `false`, the caller must fall back to openraft.
     pub(crate) async fn confirm_leadership(&self) -> bool {
         let metrics = self.raft.server_metrics().borrow().clone();
         let (vote, membership) = (metrics.vote, metrics.membership_config.membership());
@@ -45,14 +41,14 @@ impl GroupLiveness {
             true
         };
         let is_followed = timeout(self.heartbeat, followed).await.unwrap_or(false);
-        // One of the majority is this replica, which may have voted for another since.
+        // This replica counts towards the majority, and may have voted for another since.
         if !is_followed || *self.network.vote.lock() != Some(vote) {
             return false;
         }
         self.applied.clone().wait_for(|applied| *applied >= committed.index).await.is_ok()
     }
 
-    /// The peer's id, if it says that it follows who leads by this vote.
+    /// Returns the peer's id if it confirms that it follows `vote`.
     async fn probe_follower(&self, vote: Vote, id: u64, link: &Link) -> Option<u64> {
         let connection =
             link.connection().await.ok().filter(|connection| connection.max_level >= GROUP_HEARTBEATS)?;

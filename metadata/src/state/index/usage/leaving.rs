@@ -1,6 +1,6 @@
-//! What buckets hold of the keys that are about to leave with a split, so that both groups know what is theirs from its first moment on.
+//! Per-bucket usage of the keys that a pending split will move, so that both groups know their usage as soon as the split takes effect.
 //!
-//! Invariant: as for the group's own counts, of those rows alone.
+//! The invariant is the same as for the group's own usage, restricted to these keys.
 
 use super::{CountProgress, Sums, UsageRow, count_uploads, count_versions, progress_with_tag, successor};
 use crate::state::index::IndexTxn;
@@ -17,18 +17,18 @@ fn count_progress(table: &dyn Table) -> Result<Option<CountProgress>, TableError
     progress_with_tag(table, tag::LEAVING_COUNTED)
 }
 
-/// Whether what leaves is counted.
+/// Whether all leaving rows have been counted.
 pub(in crate::state::index) fn is_counted(table: &dyn Table) -> Result<bool, TableError> {
     Ok(count_progress(table)? == Some(CountProgress::All))
 }
 
-/// Begins to count.
+/// Starts counting from zero.
 pub(in crate::state::index) fn begin(table: &mut dyn TableMut) -> Result<(), TableError> {
     clear(table)?;
     rows::put(table, Space::State, keys::state(tag::LEAVING_COUNTED), &CountProgress::Versions(Vec::new()))
 }
 
-/// Forgets what was counted.
+/// Discards the counts.
 pub(in crate::state::index) fn clear(table: &mut dyn TableMut) -> Result<(), TableError> {
     for (bucket, _) in all_usage(table)? {
         table.remove(Space::State, &keys::state_number(tag::LEAVING_USAGE, bucket.0));
@@ -68,7 +68,7 @@ fn is_leaving(leaving: &LeavingKeys, row: UsageRow<'_>) -> bool {
     place.is_some_and(|(bucket, key)| leaving.has_key(bucket, &key))
 }
 
-/// A row comes, changes or goes.
+/// Records a change in a row's usage, if its key is leaving.
 pub(super) fn record_change(
     table: &mut dyn TableMut,
     bucket: BucketId,
@@ -83,7 +83,7 @@ pub(super) fn record_change(
     change(table, bucket, before, after)
 }
 
-/// A version gets another key of the table.
+/// Records that a version moved to another row key.
 pub(super) fn record_move(
     table: &mut dyn TableMut,
     bucket: BucketId,
@@ -99,7 +99,7 @@ pub(super) fn record_move(
     change(table, bucket, usage(from), usage(to))
 }
 
-/// Counts the next rows.
+/// Counts the next batch of rows.
 pub(in crate::state::index) fn backfill(
     group: &mut IndexTxn<'_>,
     limit: u32,
@@ -122,7 +122,7 @@ pub(in crate::state::index) fn backfill(
     Ok(Ok(IndexDone::Done))
 }
 
-/// What was counted is no longer this group's; what the other one holds and may hold stays noted for it. Together they may hold what the group might.
+/// Subtracts the leaving usage from the parent, and stores the child's usage and quota share for `take_over`. The two shares add up to the original one.
 pub(in crate::state::index) fn hand_over(table: &mut dyn TableMut) -> Result<(), TableError> {
     for (bucket, known) in super::all_usage(table, tag::USAGE)? {
         let leaving_usage = load(table, bucket)?.used;
@@ -143,7 +143,7 @@ pub(in crate::state::index) fn hand_over(table: &mut dyn TableMut) -> Result<(),
     Ok(())
 }
 
-/// A share, divided: each gets what it holds, as far as that goes, and half of what is left.
+/// Splits a quota share: each group gets its current usage, as far as the share allows, plus half of the remainder.
 fn split_share(share: Option<u64>, staying: u64, leaving: u64) -> (Option<u64>, Option<u64>) {
     let Some(share) = share else { return (None, None) };
     let free = share.saturating_sub(staying.saturating_add(leaving));
@@ -151,7 +151,7 @@ fn split_share(share: Option<u64>, staying: u64, leaving: u64) -> (Option<u64>, 
     (Some(first), Some(share - first))
 }
 
-/// In the tables of the group that has come: what was noted for it is what it holds.
+/// In the child's tables, replaces the parent's usage with the usage that `hand_over` stored.
 pub(in crate::state::index) fn take_over(table: &mut dyn TableMut) -> Result<(), TableError> {
     for (bucket, _) in super::all_usage(table, tag::USAGE)? {
         table.remove(Space::State, &keys::state_number(tag::USAGE, bucket.0));
@@ -162,7 +162,7 @@ pub(in crate::state::index) fn take_over(table: &mut dyn TableMut) -> Result<(),
     clear(table)
 }
 
-/// Counts all of the group's own rows anew: nobody had counted what leaves.
+/// Restarts the usage count from zero, for a split whose leaving keys were not counted in advance.
 pub(in crate::state::index) fn recount(table: &mut dyn TableMut) -> Result<(), TableError> {
     clear(table)?;
     for (bucket, known) in super::all_usage(table, tag::USAGE)? {

@@ -1,4 +1,4 @@
-//! In a virtual machine that has a device: `tools/with-rxe -- target/release/deps/tenfour_rdma-… --ignored verbs::`.
+//! Connection lifecycle tests. Run them in a VM with an RDMA device: `tools/with-rxe -- target/release/deps/tenfour_rdma-… --ignored verbs::`.
 
 use crate::config::Tunables;
 use crate::link::Link;
@@ -23,7 +23,7 @@ async fn idle_end_detects_loss_of_peer_host() {
         config.tunables = Tunables { operation_timeout, ..Tunables::default() };
         Domain::open(config).unwrap()
     };
-    // The server never looks whether its peer is there: it would find its own queue pair gone, and say so.
+    // The server must never probe: it would find its own queue pair destroyed, and notify the client.
     let (server, client) =
         (open("server", Duration::from_secs(3600)), open("client", Duration::from_secs(1)));
     let mut listener =
@@ -40,7 +40,7 @@ async fn idle_end_detects_loss_of_peer_host() {
     let listening = listening.unwrap();
     let buffer = client.pool().try_lease(4096).unwrap();
     let grant = listening.grant_write(buffer, 0..4096, WHILE_CONNECTED).unwrap();
-    // As when the power fails: nothing is said, and nothing there answers any more.
+    // Simulate a power failure: the server sends no disconnect and stops responding.
     link.device.links.remove(link.number);
     link.queue_pair.destroy();
     timeout(Duration::from_secs(300), listening.closed())
@@ -57,7 +57,7 @@ async fn idle_end_detects_loss_of_peer_host() {
     timeout(Duration::from_secs(60), all_freed).await.expect("the grant's memory should return to the pool");
 }
 
-/// They were due while another thread posted, and the receive queue was full when that was through.
+/// Credits become due while another thread is posting, and the receive queue is full by the time that thread finishes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs an RDMA device: tools/with-rxe"]
 async fn deferred_credits_are_returned_when_queue_drains() {
@@ -71,7 +71,7 @@ async fn deferred_credits_are_returned_when_queue_drains() {
     let (sender, receiver) = tokio::join!(local.connect(&at, ConnectOptions::default()), accepted);
     let sender = sender.unwrap();
     let Link::Verbs(link) = receiver.link() else { panic!("expected a verbs link") };
-    // So many that the queue has room when credits are due again, and none when the sender has used all of them.
+    // Enough messages that the queue has space when credits are next due, but is full once the sender has used all its credits.
     for _ in 0..230 {
         sender.send(Bytes::new()).await.unwrap();
     }
@@ -87,7 +87,7 @@ async fn deferred_credits_are_returned_when_queue_drains() {
         sleep(Duration::from_millis(1)).await;
     }
     assert!(link.state.lock().credits_queued && !link.pair.receives.has_space());
-    // The connection's task has seen all that there was to see.
+    // Let the connection's task handle all pending notifications.
     sleep(Duration::from_millis(500)).await;
     link.state.lock().posting = false;
     link.pump();

@@ -1,4 +1,4 @@
-//! In a virtual machine that has a device: `tools/with-rxe -- target/release/deps/tenfour_rdma-… --ignored verbs::`.
+//! Memory window tests. Run them in a VM with an RDMA device: `tools/with-rxe -- target/release/deps/tenfour_rdma-… --ignored verbs::`.
 
 use crate::config::{TRAFFIC_CLASS, Tunables};
 use crate::link::Link;
@@ -37,7 +37,7 @@ fn filled(domain: &Domain, byte: u8) -> Buffer {
     buffer
 }
 
-/// As a PUT and a GET work: one end grants, the other writes and reads, and the grants end.
+/// Mimics a PUT and a GET: one end grants access, the other writes and reads, and the grants are revoked.
 async fn transfer([local, remote]: &[Domain; 2], [ours, theirs]: &[Connection; 2], byte: u8) {
     let grant = ours.grant_write(filled(local, 0), 0..BYTES, WHILE_CONNECTED).unwrap();
     let written = theirs.post_write(filled(remote, byte).freeze(), grant.remote(), None).await.unwrap();
@@ -57,7 +57,7 @@ async fn transfers_issue_no_firmware_commands() {
     EMULATE_HARDWARE.store(false, Ordering::Relaxed);
     transfer(&domains, &ends, 1).await;
     let before = FIRMWARE_COMMANDS.load(Ordering::Relaxed);
-    // More than a window has keys.
+    // More rounds than a window has distinct keys.
     for round in 0..=600_u32 {
         let time_limit = Duration::from_secs(60);
         timeout(time_limit, transfer(&domains, &ends, round as u8)).await.expect("transfer timed out");
